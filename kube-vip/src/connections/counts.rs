@@ -41,7 +41,7 @@ struct FailureStreak {
     /// All SYNs that were sent again since the first failure, answered or not.
     repeated_syns: u64,
     /// The SYNs of the last second that have neither an answer nor timed out.
-    waiting: u64,
+    pending_syns: u64,
     first: Instant,
     last: Instant,
 }
@@ -54,7 +54,7 @@ impl FailureStreak {
             retried: 0,
             incomplete: 0,
             repeated_syns: 0,
-            waiting: 0,
+            pending_syns: 0,
             first: now,
             last: now,
         }
@@ -77,9 +77,10 @@ impl FailureStreak {
     /// Unanswered handshakes take precedence over refused ones, and those over incomplete ones.
     fn traffic(self) -> Option<Traffic> {
         if let Some(amount) = amount_of(self.unanswered) {
-            // When the first few SYNs of a flood time out, only those that still wait show its rate.
-            let has_real_clients = self.waiting <= FLOOD_PER_SECOND
-                && self.comes_from_real_clients(self.unanswered, self.retried);
+            // When a SYN flood begins, few of its SYNs have timed out yet. Only the pending ones reveal its rate.
+            let is_flood_starting = self.pending_syns > FLOOD_PER_SECOND;
+            let has_real_clients =
+                !is_flood_starting && self.comes_from_real_clients(self.unanswered, self.retried);
             return Some(Traffic::Unanswered { amount, has_real_clients });
         }
         if amount_of(self.refused).is_some() {
@@ -117,6 +118,11 @@ impl Sums {
         self.refused += delta(old.refused, new.refused);
         self.retried += delta(old.retried, new.retried);
         self.withheld += delta(old.withheld, new.withheld);
+    }
+
+    /// The SYNs that got a SYN-ACK or were refused.
+    fn responses(&self) -> u64 {
+        self.answered + self.refused
     }
 }
 
@@ -171,44 +177,44 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// Adds the current counters to each backend's history, and returns how the backends have treated new connections
-    /// lately.
+    /// Adds the current handshake counters to each backend's history, and returns how the backends have treated new
+    /// connections lately. The history of a backend without counters is dropped.
     ///
-    /// `resolve` finds the backend that has an id. It is called for the ids whose counters have changed, or for all ids
-    /// if `is_audit`.
+    /// `resolve` finds the backend that has an id. It is called only for the ids whose counters have changed, unless
+    /// `resolve_all` is set.
     pub(super) fn update(
         &mut self,
         counters_by_id: Vec<(u32, Handshakes)>,
         resolve: impl Fn(u32) -> Option<TransportAddr>,
-        is_audit: bool,
+        resolve_all: bool,
         now: Instant,
     ) -> BTreeMap<TransportAddr, Behaviour> {
         let last_reading = self.last_reading.take();
-        let mut histories = std::mem::take(&mut self.backends);
+        let mut old_histories = std::mem::take(&mut self.backends);
         let mut new_reading = BTreeMap::new();
         let mut behaviours = BTreeMap::new();
 
-        for (id, new) in counters_by_id {
-            let last_entry = last_reading.as_ref().and_then(|reading| reading.get(&id));
-            let backend = match last_entry {
-                Some((backend, old)) if *old == new && !is_audit => Some(*backend),
+        for (id, counters) in counters_by_id {
+            let backend = match unchanged_backend(last_reading.as_ref(), id, counters) {
+                Some(backend) if !resolve_all => Some(backend),
                 _ => resolve(id),
             };
             let Some(backend) = backend else { continue };
-            let Some(old) = previous_counters(last_reading.as_ref(), id, backend, new) else {
-                // The id now belongs to another backend, whose history starts with the next reading.
+            let Some(baseline) = baseline_counters(last_reading.as_ref(), id, backend, counters)
+            else {
+                // The id has passed to another backend, whose history starts with the next reading.
                 continue;
             };
 
             let (_, _, protocol) = backend;
-            let mut history = histories.remove(&backend).unwrap_or_default();
-            history.add(old, new, protocol == Protocol::Udp, now);
+            let mut history = old_histories.remove(&backend).unwrap_or_default();
+            history.add_interval(baseline, counters, protocol, now);
 
             if let Some(behaviour) = history.behaviour() {
                 behaviours.insert(backend, behaviour);
             }
             self.backends.insert(backend, history);
-            new_reading.insert(id, (backend, new));
+            new_reading.insert(id, (backend, counters));
         }
 
         self.last_reading = Some(new_reading);
@@ -261,28 +267,37 @@ impl Counts {
     }
 }
 
-/// The counters to subtract from `new` to get what `backend` has added since the last reading.
+/// Returns the backend that had `id` in the last reading, if its `counters` are still the same.
+fn unchanged_backend(
+    last_reading: Option<&Reading>,
+    id: u32,
+    counters: Handshakes,
+) -> Option<TransportAddr> {
+    let (backend, last_counters) = last_reading?.get(&id)?;
+    (*last_counters == counters).then_some(*backend)
+}
+
+/// Returns the values to subtract from the `current` counters to get what `backend` has added since the last reading.
 ///
-/// Returns `None` if `id` has passed to another backend since then, because `new` may still hold the counts of the
-/// former one.
-fn previous_counters(
+/// Returns `None` if `id` belonged to another backend in that reading, because `current` may still hold its counts.
+fn baseline_counters(
     last_reading: Option<&Reading>,
     id: u32,
     backend: TransportAddr,
-    new: Handshakes,
+    current: Handshakes,
 ) -> Option<Handshakes> {
-    // The counts of the first reading are an earlier agent's, so they add nothing.
-    let Some(last_reading) = last_reading else { return Some(new) };
+    let Some(last_reading) = last_reading else {
+        // The counts in the first reading were made under an earlier agent, so all of them are subtracted.
+        return Some(current);
+    };
+    let Some((last_backend, last_counters)) = last_reading.get(&id) else {
+        // The id is new, and its counters have started from zero.
+        return Some(Handshakes::default());
+    };
 
-    match last_reading.get(&id) {
-        Some((old_backend, old))
-            if *old_backend != backend || have_counters_restarted(old, &new) =>
-        {
-            None
-        }
-        Some((_, old)) => Some(*old),
-        None => Some(Handshakes::default()),
-    }
+    let is_same_backend =
+        *last_backend == backend && !have_counters_restarted(last_counters, &current);
+    is_same_backend.then_some(*last_counters)
 }
 
 /// Whether the counters have gone backwards, allowing for wraparound.
@@ -298,58 +313,73 @@ fn delta(old: u32, new: u32) -> u64 {
 }
 
 impl History {
-    /// Records one sampling interval, in which the backend's handshake counters went from `old` to `new`. Updates its
-    /// totals and its current run of failed handshakes (the streak).
+    /// Records one sampling interval, in which the backend's handshake counters went from `old` to `new`.
     ///
-    /// `self.snapshots` is a sliding window of the running sums after each interval, newest first. It spans the time
-    /// after which an unfinished handshake counts as failed.
-    fn add(&mut self, old: Handshakes, new: Handshakes, is_udp: bool, now: Instant) {
-        // The two oldest snapshots enclose the interval whose handshakes time out now.
-        let [.., interval_end, interval_start] = self.snapshots;
-        let retried = interval_end.retried - interval_start.retried;
+    /// This updates the backend's totals. For TCP, it also updates the streak, which is the current run of failed
+    /// handshakes.
+    fn add_interval(&mut self, old: Handshakes, new: Handshakes, protocol: Protocol, now: Instant) {
+        let totals_before = self.totals;
+        let timed_out_retries = self.retries_of_oldest_interval();
 
-        // Slide the window. The first place keeps a copy of the previous sums, to which this interval is added.
-        self.snapshots.copy_within(..TIMEOUT_INTERVALS, 1);
-        let [current, ..] = &mut self.snapshots;
-        current.add(old, new);
+        let sums = self.push_snapshot(old, new);
+        self.totals.refused = sums.refused;
+        self.totals.withheld = sums.withheld;
 
-        let before = self.totals;
-        self.totals.refused = current.refused;
-        self.totals.withheld = current.withheld;
-
-        if is_udp {
+        if protocol == Protocol::Udp {
             // No UDP flow counts as unanswered or incomplete, since many protocols have no reply or no second request.
-            self.totals.accepted = current.answered;
-            self.udp_silence.add(
-                delta(old.opened, new.opened),
-                delta(old.answered, new.answered),
-                now,
-            );
+            self.totals.accepted = sums.answered;
+            let new_flows = delta(old.opened, new.opened);
+            let new_replies = delta(old.answered, new.answered);
+            self.udp_silence.add(new_flows, new_replies, now);
             return;
         }
 
         self.update_tcp_totals();
-        self.record_failures(before, retried, now);
-        if let Some(streak) = &mut self.streak {
-            let [Sums { opened, answered, refused, .. }, ..] = self.snapshots;
-            streak.waiting = opened.saturating_sub(answered + refused + self.totals.unanswered);
-            streak.repeated_syns += delta(old.retried, new.retried);
-        }
-        if self.totals.accepted > before.accepted {
+        self.record_failures(totals_before, timed_out_retries, now);
+        self.update_streak_syns(delta(old.retried, new.retried));
+        if self.totals.accepted > totals_before.accepted {
             self.last_success = self.last_success.max(Some(now));
         }
 
         self.forget_outdated(now);
     }
 
-    /// Counts the completed handshakes, and those that have gone without an answer or a completion for the timeout.
+    /// The SYNs that were retransmitted in the oldest interval of the window, whose handshakes are about to time out.
+    fn retries_of_oldest_interval(&self) -> u64 {
+        let [.., interval_end, interval_start] = self.snapshots;
+        interval_end.retried - interval_start.retried
+    }
+
+    /// Slides the window of snapshots by one interval, in which the counters went from `old` to `new`. Returns the
+    /// newest snapshot.
+    fn push_snapshot(&mut self, old: Handshakes, new: Handshakes) -> Sums {
+        // This drops the oldest snapshot, and leaves a copy of the newest one at the front.
+        self.snapshots.copy_within(..TIMEOUT_INTERVALS, 1);
+
+        let [newest, ..] = &mut self.snapshots;
+        newest.add(old, new);
+        *newest
+    }
+
+    /// If there is a run of failed handshakes, updates its number of pending SYNs, and adds the `retransmitted` ones.
+    fn update_streak_syns(&mut self, retransmitted: u64) {
+        let Some(streak) = &mut self.streak else { return };
+        let [current, ..] = self.snapshots;
+
+        let settled_syns = current.responses() + self.totals.unanswered;
+        streak.pending_syns = current.opened.saturating_sub(settled_syns);
+        streak.repeated_syns += retransmitted;
+    }
+
+    /// Updates the totals of accepted TCP handshakes, and of those that have timed out: without a response to the SYN
+    /// (unanswered), or without the client's final ACK (incomplete).
     ///
     /// The counters identify no single handshake. So timeouts are inferred, by comparing how many handshakes had
     /// reached one step a timeout ago with how many have reached the next step by now.
     fn update_tcp_totals(&mut self) {
         let [current, .., one_timeout_ago] = &mut self.snapshots;
         let totals = &mut self.totals;
-        let responses = current.answered + current.refused;
+        let responses = current.responses();
 
         // A SYN-ACK or reset may arrive after its SYN was counted as unanswered, or for a SYN that was never counted.
         // Raise the number of SYNs to match, or each surplus response would cancel out a later unanswered SYN.
@@ -365,23 +395,27 @@ impl History {
         totals.incomplete = totals.incomplete.max(incomplete);
     }
 
-    /// Adds the failures since the totals were `before` to the streak, along with the `retried` SYNs of their interval.
+    /// Adds the handshakes that have failed since the totals were `before` to the streak, which is the current run of
+    /// failures. `retried` is the number of SYNs that were retransmitted in the interval that has just timed out.
     fn record_failures(&mut self, before: HandshakeStatus, retried: u64, now: Instant) {
         let newly_unanswered = self.totals.unanswered - before.unanswered;
         let newly_incomplete = self.totals.incomplete - before.incomplete;
         let newly_refused = self.totals.refused - before.refused;
-        if newly_refused + newly_unanswered + newly_incomplete > 0 {
-            self.last_failure = Some(now);
-            let streak = self.streak.get_or_insert(FailureStreak::new(now));
-            streak.refused += newly_refused;
-            streak.unanswered += newly_unanswered;
-            streak.retried += retried;
-            streak.incomplete += newly_incomplete;
-            streak.last = now;
+        if newly_refused + newly_unanswered + newly_incomplete == 0 {
+            return;
         }
+
+        self.last_failure = Some(now);
+        let streak = self.streak.get_or_insert(FailureStreak::new(now));
+        streak.refused += newly_refused;
+        streak.unanswered += newly_unanswered;
+        streak.retried += retried;
+        streak.incomplete += newly_incomplete;
+        streak.last = now;
     }
 
-    /// Forgets the outcomes that are older than [`MEMORY`], and ends the streak if a handshake was completed lately.
+    /// Forgets the last success and the last failure once they are older than [`MEMORY`]. Ends the run of failed
+    /// handshakes (the streak) if its last failure is that old, or if a handshake was completed lately.
     fn forget_outdated(&mut self, now: Instant) {
         for time in [&mut self.last_success, &mut self.last_failure] {
             time.take_if(|time| *time + MEMORY <= now);
@@ -392,31 +426,34 @@ impl History {
         self.streak.take_if(|streak| has_completed_lately || streak.last + MEMORY <= now);
     }
 
-    /// How the backend has treated most new connections in the last two intervals; `None` if that is inconclusive.
+    /// Classifies how the backend has treated most new connections in the last two sampling intervals. Returns `None`
+    /// if that is inconclusive.
     fn behaviour(&self) -> Option<Behaviour> {
-        let [current, one_ago, two_ago, ..] = self.snapshots;
-        let opened = current.opened - one_ago.opened;
-        let answered = current.answered - one_ago.answered;
-        let refused = current.refused - one_ago.refused;
-        let answers_most = 2 * answered > opened;
-        let has_new_withheld_refusal = current.withheld > one_ago.withheld;
+        // These are running sums, so the difference between two of them is what happened in between.
+        let [current, one_interval_ago, two_intervals_ago, ..] = self.snapshots;
 
-        // A SYN of the previous interval may have got its response in either interval.
-        let opened_before = one_ago.opened - two_ago.opened;
-        let responses = current.answered + current.refused - two_ago.answered - two_ago.refused;
-        let ignores_most = opened_before > 2 * responses;
-
+        let answered = current.answered - one_interval_ago.answered;
+        let refused = current.refused - one_interval_ago.refused;
         if refused > answered {
-            Some(Behaviour::Refuses)
-        } else if ignores_most {
-            Some(Behaviour::Ignores)
-        } else if has_new_withheld_refusal {
-            // The backend may have stopped listening after its answers in this interval, so they prove nothing.
-            None
-        } else if answers_most {
-            Some(Behaviour::Answers)
-        } else {
-            None
+            return Some(Behaviour::Refuses);
         }
+
+        // A SYN of the interval before the last one may have got its response in either interval.
+        let earlier_syns = one_interval_ago.opened - two_intervals_ago.opened;
+        let responses = current.responses() - two_intervals_ago.responses();
+        let ignores_most = earlier_syns > 2 * responses;
+        if ignores_most {
+            return Some(Behaviour::Ignores);
+        }
+
+        // The eBPF programs have dropped ("withheld") a reset from the backend. It may have stopped listening after its
+        // answers in this interval, so those prove nothing.
+        if current.withheld > one_interval_ago.withheld {
+            return None;
+        }
+
+        let latest_syns = current.opened - one_interval_ago.opened;
+        let answers_most = 2 * answered > latest_syns;
+        answers_most.then_some(Behaviour::Answers)
     }
 }

@@ -127,8 +127,8 @@ impl Fault {
         )
     }
 
-    /// Describes this fault as a status condition of the node `host`, which it keeps from forwarding connections to any
-    /// Pod.
+    /// Describes a fault that keeps the node `host` from forwarding connections to any Pod, as a status condition with
+    /// a message and a remedy.
     pub(crate) fn of_node(&self, host: &str) -> Condition {
         let effect = "so it forwards no connection to a Pod";
         match self {
@@ -163,20 +163,21 @@ impl Fault {
     ) -> Condition {
         let address = backend.address.ip();
         let backend_port = backend.address.port();
-        let subject = subject(name, backend);
-        let target = format!("{}port {backend_port}", if port.is_udp() { "UDP " } else { "" });
-        let no_reply_via_router = format!("clients behind a router get no reply from {subject}");
+        let server = backend_label(name, backend);
+        let protocol_prefix = if port.is_udp() { "UDP " } else { "" };
+        let port_label = format!("{protocol_prefix}port {backend_port}");
+        let no_reply_via_router = format!("clients behind a router get no reply from {server}");
 
         match self {
             Self::NotForwarding(_) if backend.is_pod => self.of_node(host),
             Self::NotForwarding(sysctl) => Code::BackendUnreachable.condition(
                 backend.address,
-                format!("{sysctl} is 0 on {host}, which must forward the connections to {subject}"),
+                format!("{sysctl} is 0 on {host}, which must forward the connections to {server}"),
                 format!("sysctl -w {sysctl}=1"),
             ).under(Topic::Kernel),
             Self::IgnoresVip => Code::BackendIgnoresClients.condition(
                 backend.address,
-                format!("{subject} answers {host} at {target}, but not the NAT source {}", port.address().ip()),
+                format!("{server} answers {host} at {port_label}, but not the NAT source {}", port.address().ip()),
                 "admit the VIP in its firewall, route it back, and remove it from the backend's own interfaces",
             ),
             Self::NoRouteTo(pod) => Code::BackendUnreachable.condition(
@@ -186,47 +187,47 @@ impl Fault {
             ),
             Self::UnreachableFrom(node) => Code::BackendUnreachable.condition(
                 backend.address,
-                format!("{subject} does not answer {node}, whose service proxy sends it clients at {target}"),
+                format!("{server} does not answer {node}, whose service proxy sends it clients at {port_label}"),
                 format!("admit the nodes in its NetworkPolicy, or check the network plugin: ip route get {address}"),
             ),
             Self::NoRoute => Code::BackendUnreachable.condition(
                 backend.address,
-                format!("{host} has no route to {target} of {subject}"),
+                format!("{host} has no route to {port_label} of {server}"),
                 format!("add or restore one: ip route get {address}"),
             ),
             Self::Refused if backend.is_pod => Code::BackendRefuses.condition(
                 backend.address,
-                format!("{subject} refuses {target}"),
+                format!("{server} refuses {port_label}"),
                 "set targetPort to a port that the Pod listens on, not only at localhost, and add a readiness probe",
             ),
             Self::Refused => Code::BackendRefuses.condition(
                 backend.address,
-                format!("{subject} refuses {target}"),
+                format!("{server} refuses {port_label}"),
                 format!("start the server, and let it listen at {address}: ss -ltunp sport :{backend_port}"),
             ),
             Self::Silent => Code::BackendSilent.condition(
                 backend.address,
-                format!("{subject} does not answer {host} at {target}"),
+                format!("{server} does not answer {host} at {port_label}"),
                 format!("check that it runs, its firewall, and the route on {host}: ip route get {address}"),
             ),
             Self::Firewall(rule) => Code::FirewallDrops.condition(
                 backend.address,
-                format!("{rule} on {host} drops {} {target} of {subject}", rule.dropped_packets()),
+                format!("{rule} on {host} drops {} {port_label} of {server}", rule.dropped_packets()),
                 firewall_remedy(name, rule),
             ),
             Self::Policy => Code::BackendIgnoresClients.condition(
                 backend.address,
-                format!("{subject} accepts its host at {target}, but not a client from outside"),
+                format!("{server} accepts its host at {port_label}, but not a client from outside"),
                 policy_remedy(name, backend),
             ),
             Self::Lost => Code::FirewallDrops.condition(
                 backend.address,
-                format!("{host} drops connections to {target} of {subject} outside nftables"),
+                format!("{host} drops connections to {port_label} of {server} outside nftables"),
                 remedy_for_lost_probe(backend),
             ),
             Self::NoProxy => Code::NoServiceProxy.condition(
                 port,
-                format!("neither kube-vip nor a service proxy on {host} balances {target} of {subject}"),
+                format!("neither kube-vip nor a service proxy on {host} balances {port_label} of {server}"),
                 "start kube-proxy there or read its log; `kube-vip status -o wide` says why the port needs it",
             ),
             Self::NoDefaultRoute => Code::NoRouteToClients.condition(
@@ -248,17 +249,18 @@ impl Fault {
     }
 }
 
-/// How a message names a backend of the frontend `name`.
-fn subject(name: &str, backend: &Backend) -> String {
+/// Names a backend in a message, such as "Pod 10.0.1.2 of default/web". `frontend_name` is empty for a server of the
+/// host itself.
+fn backend_label(frontend_name: &str, backend: &Backend) -> String {
     let address = backend.address.ip();
-    if name.is_empty() {
+    if frontend_name.is_empty() {
         address.to_string()
     } else if backend.route == Route::Proxy {
-        format!("{address} of {name}")
+        format!("{address} of {frontend_name}")
     } else if backend.is_pod {
-        format!("Pod {address} of {name}")
+        format!("Pod {address} of {frontend_name}")
     } else {
-        format!("backend {address} of {name}")
+        format!("backend {address} of {frontend_name}")
     }
 }
 
@@ -284,9 +286,9 @@ fn remedy_for_lost_probe(backend: &Backend) -> String {
 
 /// Returns advice for a backend that accepts connections from its own host, but not from outside clients.
 ///
-/// `name` is that of its frontend, which is `namespace/name` for a Service.
-fn policy_remedy(name: &str, backend: &Backend) -> String {
-    let (namespace, name) = match name.split_once('/') {
+/// For a Service, `frontend_name` has the form `namespace/name`.
+fn policy_remedy(frontend_name: &str, backend: &Backend) -> String {
+    let (namespace, name) = match frontend_name.split_once('/') {
         Some(service) if backend.is_pod => service,
         _ => return "check its own firewall and its route to the clients".to_owned(),
     };

@@ -18,6 +18,11 @@ pub(super) fn has_route(address: IpAddr) -> bool {
     source_for(address).is_some()
 }
 
+/// Whether `address` belongs to this host. The kernel picks a destination as its own source only in that case.
+pub(super) fn is_own_address(address: IpAddr) -> bool {
+    source_for(address) == Some(address)
+}
+
 pub(super) fn unspecified(family: IpAddr) -> SocketAddr {
     match family {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -28,19 +33,18 @@ pub(super) fn unspecified(family: IpAddr) -> SocketAddr {
 /// Whether a backend is a Pod on this host with a network namespace of its own, so that the kernel must forward its
 /// packets.
 pub(super) fn is_forwarded(backend: &Backend) -> bool {
-    let address = backend.address.ip();
     let is_local_pod = backend.is_pod && matches!(backend.route, Route::Local | Route::Translated);
-    // An address is its own source only if it belongs to the host, as that of a Pod with `hostNetwork` does.
-    is_local_pod && source_for(address) != Some(address)
+    // A Pod with `hostNetwork` has one of the host's addresses.
+    is_local_pod && !is_own_address(backend.address.ip())
 }
 
 /// Returns a fault that names the sysctl to enable, if IP forwarding is off for packets that arrive on the interface of
 /// `vip`.
-pub(super) fn disabled(inputs: &Inputs, vip: IpAddr) -> Option<Fault> {
-    let name = inputs.config.interface_of(&vip).unwrap_or(&inputs.config.interface);
+pub(super) fn sysctl_fault(inputs: &Inputs, vip: IpAddr) -> Option<Fault> {
+    let interface = inputs.config.interface_of(&vip).unwrap_or(&inputs.config.interface);
     let sysctl = match vip {
-        IpAddr::V4(_) => disabled_ipv4_sysctl(name),
-        IpAddr::V6(_) => disabled_ipv6_sysctl(name),
+        IpAddr::V4(_) => disabled_ipv4_sysctl(interface),
+        IpAddr::V6(_) => disabled_ipv6_sysctl(interface),
     };
     sysctl.map(Fault::NotForwarding)
 }
@@ -77,36 +81,42 @@ fn is_enabled(path: &str) -> Option<bool> {
 }
 
 /// If IP forwarding is off for the VIPs of all Services, returns the fault of the first VIP, which names the sysctl.
-///
-/// The sysctls are read only once for each combination of IP version and interface.
-pub(super) fn disabled_for_all(inputs: &Inputs) -> Option<Fault> {
-    let mut seen = Vec::new();
-    let mut first = None;
+pub(super) fn sysctl_fault_of_all_vips(inputs: &Inputs) -> Option<Fault> {
+    let mut checked_groups = Vec::new();
+    let mut first_fault = None;
     for (vip, ..) in inputs.ports.keys() {
+        // VIPs with the same IP version and interface depend on the same sysctls, which are read only once.
         let group = (vip.is_ipv4(), inputs.config.interface_of(vip));
-        if !seen.contains(&group) {
-            seen.push(group);
-            // One VIP that is forwarded ends the search.
-            let fault = disabled(inputs, *vip)?;
-            first.get_or_insert(fault);
+        if checked_groups.contains(&group) {
+            continue;
         }
+        checked_groups.push(group);
+
+        // If forwarding is on for this VIP, the function returns `None` here.
+        let fault = sysctl_fault(inputs, *vip)?;
+        first_fault.get_or_insert(fault);
     }
-    first
+    first_fault
 }
 
 /// The Pods that this host can reach only if its kernel forwards packets, each with its frontend.
+pub(super) fn forwarded_pods(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> {
+    inputs
+        .all_ports()
+        .flat_map(move |port| forwarded_pods_of(inputs, port).map(move |pod| (port, pod)))
+}
+
+/// The Pods of one frontend that this host can reach only if its kernel forwards packets.
 ///
 /// These are the local Pods outside the host's network namespace. For a port that is left to the service proxy, they
 /// also include the Pods on other nodes, to which this host forwards whenever it owns the VIP.
-pub(super) fn pods(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> {
-    inputs.all_ports().flat_map(move |port| {
-        let backends = inputs.backends(port);
-        // The service proxy appears as a backend at the frontend's own address.
-        let is_left_to_proxy = inputs.has_service_proxy && backends.contains_key(&port.address());
-        let forwarded = backends.into_values().filter(move |backend| {
-            let is_remote = backend.route == Route::Peer;
-            (is_left_to_proxy && is_remote) || is_forwarded(backend)
-        });
-        forwarded.map(move |backend| (port, backend))
+fn forwarded_pods_of(inputs: &Inputs, port: Port) -> impl Iterator<Item = Backend> {
+    let backends = inputs.backends(port);
+    // The service proxy appears as a backend at the frontend's own address.
+    let is_left_to_proxy = inputs.has_service_proxy && backends.contains_key(&port.address());
+
+    backends.into_values().filter(move |backend| {
+        let is_remote = backend.route == Route::Peer;
+        (is_left_to_proxy && is_remote) || is_forwarded(backend)
     })
 }

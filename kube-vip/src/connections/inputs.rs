@@ -119,16 +119,17 @@ impl Inputs {
     /// an explanation for the operator.
     pub(crate) fn left_for_firewall(&self) -> impl Iterator<Item = (Port, String)> {
         self.proxy_ports.iter().filter_map(|(key, rule)| {
-            let cause = self.frontends.get(key)?.delegated.as_deref()?;
-            // Skip a port that is left to the proxy for some other reason.
-            if cause != rule {
+            let frontend = self.frontends.get(key)?;
+            // `delegated` has the reason for which the plan leaves a port to the proxy, which need not be this rule.
+            let reason = frontend.delegated.as_deref()?;
+            if reason != rule {
                 return None;
             }
 
             let port = Port::of(key)?;
-            let note =
+            let explanation =
                 format!("{} leaves {port} to the service proxy, because {rule}", self.host());
-            Some((port, note))
+            Some((port, explanation))
         })
     }
 
@@ -155,50 +156,59 @@ impl Inputs {
 
     /// The ready and reachable backends of a frontend that kube-vip balances itself, each with its route from this
     /// host.
+    ///
+    /// With the nftables data plane, a placeholder at the VIP is added, so that the balancing rules get probed too.
     fn planned_backends(&self, port: Port, frontend: &Frontend) -> BTreeMap<SocketAddr, Backend> {
         let is_service = self.ports.contains_key(&port.key());
-        let planned = frontend.served_by();
+        let all_backends = frontend.served_by();
 
         let mut backends = BTreeMap::new();
-        for (&address, backend) in planned.iter() {
-            let is_ready = backend.share() > 0 && !frontend.all_down;
-            if !is_ready {
-                continue;
+        for (&address, planned) in all_backends.iter() {
+            let is_ready = planned.share() > 0 && !frontend.all_down;
+            let is_pod = is_service && planned.node.is_some();
+            if is_ready && let Some(route) = self.planned_route(planned, is_pod) {
+                backends.insert(address, Backend::new(address, planned.node, route, is_pod));
             }
-
-            let is_pod = is_service && backend.node.is_some();
-            let route = match backend.way {
-                ForwardingPath::None(_) => continue,
-                // The eBPF programs deliver to a local backend directly. Without them, netfilter translates for it.
-                ForwardingPath::Here if self.uses_ebpf => Route::Local,
-                ForwardingPath::Here => Route::Translated,
-                ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => {
-                    self.translated_route(backend.node, is_pod)
-                }
-                _ => Route::Peer,
-            };
-            backends.insert(address, Backend::new(address, backend.node, route, is_pod));
         }
 
-        // The nftables data plane balances a VIP with rules. To test those, the frontend's own address is probed too.
-        if !self.uses_ebpf && !frontend.host_address {
+        let is_on_vip = !frontend.host_address;
+        if !self.uses_ebpf && is_on_vip {
             backends.insert(port.address(), Backend::proxy(port));
         }
         backends
     }
 
-    /// The backends of a Service port that is left to the service proxy.
+    /// Converts the forwarding path that the plan has chosen for a backend to its [`Route`]. Returns `None` if the
+    /// backend is unreachable.
+    fn planned_route(&self, backend: &plan::Backend, is_pod: bool) -> Option<Route> {
+        match backend.way {
+            ForwardingPath::None(_) => None,
+            // The eBPF programs deliver to a local backend directly. Without them, netfilter translates for it.
+            ForwardingPath::Here if self.uses_ebpf => Some(Route::Local),
+            ForwardingPath::Here => Some(Route::Translated),
+            ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => {
+                Some(self.translated_route(backend.node, is_pod))
+            }
+            _ => Some(Route::Peer),
+        }
+    }
+
+    /// The backends of a Service port that is left to the service proxy: the endpoints that get new connections, and a
+    /// placeholder for the proxy itself at the port's own address.
     fn proxied_backends(&self, port: Port) -> BTreeMap<SocketAddr, Backend> {
         let mut backends = BTreeMap::new();
         let Some(service) = self.ports.get(&port.key()) else { return backends };
 
         for endpoint in service.backends.iter() {
-            if endpoint.weight > 0 && endpoint.address.is_ipv4() == port.address().is_ipv4() {
-                let address = SocketAddr::new(endpoint.address, endpoint.port);
-                let is_pod = endpoint.node.is_some();
-                let route = self.translated_route(endpoint.node, is_pod);
-                backends.insert(address, Backend::new(address, endpoint.node, route, is_pod));
+            let is_same_family = endpoint.address.is_ipv4() == port.address().is_ipv4();
+            if endpoint.weight == 0 || !is_same_family {
+                continue;
             }
+
+            let address = SocketAddr::new(endpoint.address, endpoint.port);
+            let is_pod = endpoint.node.is_some();
+            let route = self.translated_route(endpoint.node, is_pod);
+            backends.insert(address, Backend::new(address, endpoint.node, route, is_pod));
         }
 
         backends.insert(port.address(), Backend::proxy(port));
@@ -219,8 +229,8 @@ impl Inputs {
         }
     }
 
-    /// The backends to fall back on when all others refuse: those that are excluded by a health check that only
-    /// connects.
+    /// Returns the backends to try when all backends in use refuse connections: those that have been excluded by a
+    /// health check which only opens a TCP connection.
     ///
     /// Trying them is safe, because a client's connection tests as much as such a check does.
     pub(super) fn fallback_backends(&self, port: Port) -> Vec<SocketAddr> {
@@ -241,15 +251,16 @@ impl Inputs {
     }
 
     /// Returns the name of the host that is responsible for probing `backend`. Other hosts' results for it are ignored.
-    ///
-    /// That is normally the host on which the backend runs. A backend behind NAT, or the service proxy, is probed by
-    /// the host that receives the clients' packets.
     pub(crate) fn prober<'a>(&'a self, port: Port, backend: &'a Backend) -> &'a str {
         match backend.route {
+            Route::Local | Route::Translated => self.host(),
+            // A remote backend is left to its own host if the hosts exchange results. A Pod always is, because a
+            // NetworkPolicy may reject probes from any other host.
             Route::Peer if self.has_peers || backend.is_pod => {
                 backend.node.as_deref().unwrap_or(self.host())
             }
-            Route::Local | Route::Translated | Route::Peer => self.host(),
+            Route::Peer => self.host(),
+            // These are probed by the host that receives the clients' packets.
             Route::Nat | Route::Proxy => self.entry_host(port),
         }
     }
@@ -293,18 +304,24 @@ impl Inputs {
             .all(|backend| matches!(backend.route, Route::Local | Route::Peer))
     }
 
-    /// Whether NAT backends see the VIP as the source address, and a socket of this host can send from the VIP too.
+    /// Whether a probe of the port's NAT backends should come from the VIP. That is so if they see their clients come
+    /// from the VIP, and a socket of this host can send and receive with that address.
     pub(super) fn translates_from_vip(&self, port: Port) -> bool {
-        let vip = self.vips.get(&port.address().ip());
-        let frontend = self.frontends.get(&port.key());
-        // The source of NAT is the VIP, unless the frontend uses the node's address or is left to the service proxy.
-        let is_vip_nat_source =
-            frontend.is_some_and(|frontend| !frontend.from_node && frontend.delegated.is_none());
-        let is_owned_and_assigned = vip.is_some_and(|vip| vip.grant.is_some() && vip.held);
-        // A guarded VIP drops packets that match no frontend, and the source ports of an egress VIP belong to Pods.
-        let passes_replies_to_sockets = vip.is_some_and(|vip| !vip.guarded && !vip.egress);
+        let Some(vip) = self.vips.get(&port.address().ip()) else { return false };
+        let Some(frontend) = self.frontends.get(&port.key()) else { return false };
 
-        self.uses_ebpf && is_vip_nat_source && is_owned_and_assigned && passes_replies_to_sockets
+        // The source of NAT is the VIP, unless the frontend uses the node's address or is left to the service proxy.
+        let is_vip_nat_source = !frontend.from_node && frontend.delegated.is_none();
+        let is_owner = vip.grant.is_some();
+        let is_assigned_to_interface = vip.held;
+        // A guarded VIP drops packets that match no frontend, and the source ports of an egress VIP belong to Pods.
+        let passes_replies_to_sockets = !vip.guarded && !vip.egress;
+
+        self.uses_ebpf
+            && is_vip_nat_source
+            && is_owner
+            && is_assigned_to_interface
+            && passes_replies_to_sockets
     }
 
     pub(crate) fn service(&self, port: Port) -> Option<&Arc<Service>> {
@@ -337,11 +354,7 @@ impl Inputs {
         let mut targets = Vec::new();
         for (key, frontend) in self.frontends.iter() {
             let Some(port) = Port::of(key) else { continue };
-            let planned_backends = frontend.backends.keys().copied();
-            let pods = frontend.pods.iter().flat_map(|pods| pods.balancer.backends.iter());
-            let pod_addresses = pods.map(|pod| SocketAddr::new(pod.address, pod.port));
-
-            for backend in planned_backends.chain(pod_addresses) {
+            for backend in backend_addresses(frontend) {
                 let is_same_family = backend.is_ipv4() == port.address().is_ipv4();
                 if is_same_family && is_wanted(&port.backend_address(backend)) {
                     targets.push((port, backend));
@@ -350,4 +363,12 @@ impl Inputs {
         }
         targets
     }
+}
+
+/// The addresses of all of a frontend's backends. Those of a Service's Pods, which are kept in a list of their own, may
+/// be of either IP version.
+fn backend_addresses(frontend: &Frontend) -> impl Iterator<Item = SocketAddr> {
+    let pods = frontend.pods.iter().flat_map(|pods| pods.balancer.backends.iter());
+    let pod_addresses = pods.map(|pod| SocketAddr::new(pod.address, pod.port));
+    frontend.backends.keys().copied().chain(pod_addresses)
 }

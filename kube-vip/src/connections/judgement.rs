@@ -43,20 +43,24 @@ impl BestResults {
     /// Merges one backend's `evidence` into these flags, which record the checks that at least one backend of the
     /// frontend passes.
     fn add(&mut self, evidence: &Evidence) {
-        self.any_listens |= !matches!(evidence.verdict, Verdict::Fails(_));
-        self.any_passes_trace |= matches!(
+        let listens = !matches!(evidence.verdict, Verdict::Fails(_));
+        // With these verdicts, at least one traced test packet has reached the backend.
+        let passes_trace = matches!(
             evidence.verdict,
             Verdict::Works
                 | Verdict::OnLinkOnly(_)
                 | Verdict::AllowList(_)
                 | Verdict::NeedsProxy(_)
         );
+        // `AllowList` does not count here. That verdict needs an admitted client, so the backend would look better than
+        // one behind the same firewall that merely has had no such client yet.
+        let admits_all_clients = evidence.verdict == Verdict::Works && !evidence.rejects_clients();
+        let serves_clients = evidence.traffic == Some(Traffic::Accepted);
 
-        // A backend behind a firewall's allow list does not count here. Otherwise it would look better than one behind
-        // the same list that merely has had no admitted client yet.
-        self.any_admits_all_clients |=
-            evidence.verdict == Verdict::Works && !evidence.rejects_clients();
-        self.any_serves_clients |= evidence.traffic == Some(Traffic::Accepted);
+        self.any_listens |= listens;
+        self.any_passes_trace |= passes_trace;
+        self.any_admits_all_clients |= admits_all_clients;
+        self.any_serves_clients |= serves_clients;
     }
 
     /// Whether some backend passes the test that a backend with this `verdict` fails.
@@ -75,42 +79,55 @@ impl BestResults {
 /// Compares the backends of one frontend, revises each verdict accordingly, and decides its effect.
 ///
 /// A failing backend is excluded only if another one does better. `max_exclusions` limits their number, not counting
-/// those that refuse connections. It is `None` if exclusion is not allowed at all.
+/// those that refuse connections, and is `None` if exclusion is not allowed at all.
 pub(super) fn compare_and_exclude(
-    all: &mut BTreeMap<SocketAddr, Judgement>,
-    mut max_exclusions: Option<usize>,
+    judgements: &mut BTreeMap<SocketAddr, Judgement>,
+    max_exclusions: Option<usize>,
 ) {
-    let mut best = BestResults::default();
-    // For each Pod, a node whose service proxy gets no answer from it.
-    let mut unreachable_from = BTreeMap::new();
-    for Judgement { host, evidence, .. } in all.values() {
-        best.add(evidence);
-        for pod in &evidence.unreachable {
-            unreachable_from.insert(*pod, host.clone());
-        }
+    let mut best_results = BestResults::default();
+    for judgement in judgements.values() {
+        best_results.add(&judgement.evidence);
     }
+    let unreachable_pods = pods_unreachable_by_proxies(judgements);
 
-    for (address, Judgement { evidence, another_does_better, effect, .. }) in all {
-        *another_does_better = best.are_better_than(&evidence.verdict);
-        evidence.verdict =
-            revised_verdict(evidence, *another_does_better, unreachable_from.get(address));
-        *effect = match &evidence.verdict {
-            Verdict::NeedsProxy(_) if unreachable_from.contains_key(address) => {
-                Effect::UnreachableByProxies
-            }
-            Verdict::Fails(fault) if *another_does_better => {
-                exclude_within_limit(fault, &mut max_exclusions)
+    let mut remaining_exclusions = max_exclusions;
+    for (address, judgement) in judgements {
+        let another_does_better = best_results.are_better_than(&judgement.evidence.verdict);
+        let unreachable_from = unreachable_pods.get(address);
+
+        judgement.another_does_better = another_does_better;
+        judgement.evidence.verdict =
+            revised_verdict(&judgement.evidence, another_does_better, unreachable_from);
+        judgement.effect = match &judgement.evidence.verdict {
+            Verdict::NeedsProxy(_) if unreachable_from.is_some() => Effect::UnreachableByProxies,
+            Verdict::Fails(fault) if another_does_better => {
+                exclude_within_limit(fault, &mut remaining_exclusions)
             }
             _ => Effect::None,
         };
     }
 }
 
-/// Excludes a failing backend if the `remaining` number of exclusions allows that, and counts it.
+/// Returns the Pods from which some node's service proxy gets no answer, each with the name of one such node.
+fn pods_unreachable_by_proxies(
+    judgements: &BTreeMap<SocketAddr, Judgement>,
+) -> BTreeMap<SocketAddr, String> {
+    let mut nodes_by_pod = BTreeMap::new();
+    for judgement in judgements.values() {
+        for pod in &judgement.evidence.unreachable {
+            nodes_by_pod.insert(*pod, judgement.host.clone());
+        }
+    }
+    nodes_by_pod
+}
+
+/// Decides whether a backend with this `fault` is excluded from new connections, and deducts that from the `remaining`
+/// exclusions. With `None`, nothing may be excluded.
 fn exclude_within_limit(fault: &Fault, remaining: &mut Option<usize>) -> Effect {
     let Some(remaining) = remaining else { return Effect::None };
 
-    // The limit protects against overload, but an overloaded server does not close its port.
+    // The limit keeps an overload from excluding one backend after another. A refusal is exempt from it, because an
+    // overloaded server does not close its port.
     if *fault == Fault::Refused {
         return Effect::Excluded;
     }
@@ -163,8 +180,8 @@ fn revised_verdict(
 /// exclusion would end the sessions of all the Pod's clients.
 ///
 /// Such a Pod may only be reloading, or may have a rate limit or an allow list that stops the probe too.
-pub(super) fn keep_pods_with_sessions(all: &mut BTreeMap<SocketAddr, Judgement>) {
-    for judgement in all.values_mut() {
+pub(super) fn keep_pods_with_sessions(judgements: &mut BTreeMap<SocketAddr, Judgement>) {
+    for judgement in judgements.values_mut() {
         if matches!(judgement.evidence.verdict, Verdict::Fails(Fault::Refused | Fault::Silent)) {
             judgement.effect = Effect::None;
         }
@@ -196,27 +213,28 @@ impl Judgement {
         verdict.failure().is_some() || (is_restricted_pod && do_real_clients_fail)
     }
 
-    /// Describes what is wrong with the backend of the frontend `name`; `None` if nothing is.
-    ///
-    /// The severity ranges from a note, for a harmless fault, to an error if clients fail.
+    /// Describes what is wrong with this backend of the frontend `name`: the fault that its probe has found, or else
+    /// its clients' failing handshakes. Returns `None` if nothing is wrong.
     pub(super) fn finding(&self, name: &str, port: Port) -> Option<Condition> {
         let Some((fault, severity, consequence)) = self.fault_with_severity() else {
             return self.handshake_finding(name);
         };
         // Failing handshakes matter more than a harmless fault.
-        if severity == Severity::Note
-            && let Some(finding) = self.handshake_finding(name)
-        {
+        let is_harmless = severity == Severity::Note;
+        if is_harmless && let Some(finding) = self.handshake_finding(name) {
             return Some(finding);
         }
 
         let mut finding = fault.describe(name, port, &self.backend, &self.host);
-        if *fault == Fault::Refused && self.backend.is_pod && self.another_does_better {
+        finding.message += consequence;
+
+        // The usual remedy blames the Service's `targetPort`. That cannot be the cause if another Pod listens there.
+        let is_refusing_pod = *fault == Fault::Refused && self.backend.is_pod;
+        if is_refusing_pod && self.another_does_better {
             finding.remedy = String::from(
                 "other Pods listen there: read this one's log, and add a readiness probe",
             );
         }
-        finding.message += consequence;
         Some(finding.with_severity(severity))
     }
 
@@ -235,6 +253,7 @@ impl Judgement {
     /// Returns `None` if the verdict is nothing to report.
     fn fault_with_severity(&self) -> Option<(&Fault, Severity, &'static str)> {
         let rejects_clients = self.evidence.rejects_clients();
+        // No real client is turned away, and no other backend of the frontend does better.
         let is_harmless = !self.another_does_better && !rejects_clients;
 
         let rated = match &self.evidence.verdict {
@@ -267,26 +286,35 @@ impl Judgement {
                 (fault, Severity::Warning, ", so they take the service proxy's path")
             }
 
-            // Nothing is appended here, so that the text equals that of the node's own finding.
-            Verdict::Fails(fault @ Fault::NotForwarding(_)) if self.backend.is_pod => {
-                (fault, Severity::Error, "")
+            Verdict::Fails(fault) => {
+                let (severity, consequence) = self.rate_failure(fault);
+                (fault, severity, consequence)
             }
-            // A failure is an error, unless an exclusion keeps the clients away from it.
-            Verdict::Fails(fault) => match self.effect {
-                Effect::Excluded => (fault, Severity::Warning, ", so it gets no new connections"),
-                Effect::OverLimit => {
-                    (fault, Severity::Error, ", and no more than half are excluded")
-                }
-                Effect::None | Effect::UnreachableByProxies => (fault, Severity::Error, ""),
-            },
         };
         Some(rated)
     }
+
+    /// Returns the severity of a `fault` that stops all of the backend's clients, and a clause to append to its
+    /// message. It is an error, unless the backend is excluded from new connections.
+    fn rate_failure(&self, fault: &Fault) -> (Severity, &'static str) {
+        // The Pod's node reports this fault too. Nothing is appended, so that both messages are the same.
+        if matches!(fault, Fault::NotForwarding(_)) && self.backend.is_pod {
+            return (Severity::Error, "");
+        }
+
+        match self.effect {
+            Effect::Excluded => (Severity::Warning, ", so it gets no new connections"),
+            Effect::OverLimit => (Severity::Error, ", and no more than half are excluded"),
+            Effect::None | Effect::UnreachableByProxies => (Severity::Error, ""),
+        }
+    }
 }
 
-/// Describes failing handshakes that no probe explains.
+/// Describes the failing handshakes of a `backend` of the frontend `name`, for when no probe explains them. Returns
+/// `None` if its clients are accepted or refused.
 ///
-/// `another_does_better` means that another backend completes all of its handshakes.
+/// The result is an error if many handshakes fail while `another_does_better`, which means that another backend
+/// completes all of its own.
 pub(super) fn traffic_finding(
     name: &str,
     backend: SocketAddr,
@@ -309,6 +337,7 @@ pub(super) fn traffic_finding(
         ),
     };
 
+    // Only a Kubernetes Service has a name of the form `namespace/name`, and can fall back on kube-proxy.
     let mut remedy = remedy.to_owned();
     if matches!(traffic, Traffic::Incomplete(_))
         && let Some((namespace, name)) = name.split_once('/')

@@ -29,34 +29,31 @@ pub(super) fn drops_burst(
     is_ipv4: bool,
     send_burst: impl FnOnce(usize) -> Result<usize>,
 ) -> Result<bool> {
-    let Some(start) = Counters::read(is_ipv4) else {
-        return Ok(false);
-    };
-
+    let Some(before_pause) = Counters::read(is_ipv4) else { return Ok(false) };
     thread::sleep(PAUSE);
-    let Some(after_pause) = Counters::read(is_ipv4) else {
-        return Ok(false);
-    };
-    let Some(background) = after_pause.since(&start) else {
-        return Ok(false);
-    };
+    let Some(before_burst) = Counters::read(is_ipv4) else { return Ok(false) };
+    let Some(background) = before_burst.drops_since(&before_pause) else { return Ok(false) };
 
-    let size = background
-        .by_catch_all
-        .saturating_mul(BURST_PER_BACKGROUND_DROP)
-        .clamp(MIN_BURST, MAX_BURST);
-    let sent = send_burst(size)?;
-    let burst = Counters::read(is_ipv4).and_then(|end| end.since(&after_pause));
+    let sent = send_burst(burst_size(&background))?;
+    let Some(after_burst) = Counters::read(is_ipv4) else { return Ok(false) };
+    let Some(during_burst) = after_burst.drops_since(&before_burst) else { return Ok(false) };
 
-    Ok(burst.is_some_and(|burst| is_burst_dropped(&background, &burst, sent)))
+    Ok(is_burst_dropped(&background, &during_burst, sent))
 }
 
-/// Whether the chain has dropped most of the `sent` test packets.
+/// The number of test packets that stands out from the `background` drops of other traffic.
+fn burst_size(background: &Drops) -> usize {
+    background.by_catch_all.saturating_mul(BURST_PER_BACKGROUND_DROP).clamp(MIN_BURST, MAX_BURST)
+}
+
+/// Whether a firewall chain's catch-all rules, which apply to every packet, have dropped most of the `sent` test
+/// packets.
 ///
 /// `background` has the drops of a period without test packets, and `during_burst` those while they were sent.
 fn is_burst_dropped(background: &Drops, during_burst: &Drops, sent: usize) -> bool {
     const MIN_DROPPED_SHARE: f64 = 0.75;
-    // Some of the packets may be those of a Pod with a NetworkPolicy.
+
+    // A NetworkPolicy may have dropped the test packets on purpose, so the chain cannot be blamed.
     if during_burst.by_network_policies > 0 {
         return false;
     }
@@ -97,8 +94,9 @@ impl Counters {
         Some(Self { rules, time: Instant::now() })
     }
 
-    /// The packets that were dropped since an earlier reading; `None` if rules were added or removed.
-    fn since(&self, earlier: &Self) -> Option<Drops> {
+    /// Counts the packets that were dropped since an `earlier` reading: by NetworkPolicies, and by the rules or the
+    /// policy that drop everything in `FORWARD`. Returns `None` if the number of rules has changed.
+    fn drops_since(&self, earlier: &Self) -> Option<Drops> {
         if self.rules.len() != earlier.rules.len() {
             return None;
         }

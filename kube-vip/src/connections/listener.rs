@@ -35,7 +35,11 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(150);
 const UDP_TIMEOUT: Duration = Duration::from_millis(3600);
 const UDP_SPACING: Duration = Duration::from_millis(1200);
 
-/// Checks that a backend listens, by a TCP handshake or by empty datagrams.
+/// As a probe's source address, this lets the kernel pick one of the host's own.
+const HOST_SOURCE: Option<IpAddr> = None;
+
+/// Checks that a backend listens, by a TCP handshake or by empty datagrams. A local Pod fails at once if IP forwarding
+/// is off.
 ///
 /// `is_suspect` means that the probe is expected to fail. A UDP probe then waits longer for an ICMP error.
 pub(super) async fn probe(
@@ -44,38 +48,43 @@ pub(super) async fn probe(
     backend: Backend,
     is_suspect: bool,
 ) -> Result<(), Fault> {
-    if let Some(fault) = forwarding::disabled(inputs, port.address().ip())
+    if let Some(fault) = forwarding::sysctl_fault(inputs, port.address().ip())
         && forwarding::is_forwarded(&backend)
     {
         return Err(fault);
     }
 
-    // A quick result helps only if another backend can take over the clients.
-    let is_urgent = inputs.may_exclude(port)
-        && inputs.backends(port).len() + inputs.fallback_backends(port).len() > 1;
+    // An urgent probe takes the first refusal as final, which helps only if the clients can be sent elsewhere.
+    let is_urgent = can_use_other_backend(inputs, port);
     let result = match port {
         // This backend sees its clients come from the VIP, so the probe comes from there too.
         Port::Tcp(vip) if backend.route == Route::Nat && inputs.translates_from_vip(port) => {
             return probe_from_vip(backend.address, vip.ip(), is_urgent).await;
         }
-        Port::Tcp(_) => tcp(backend.address, None, is_urgent).await,
-        Port::Udp(_) => udp(backend.address, is_suspect).await,
+        Port::Tcp(_) => probe_tcp(backend.address, HOST_SOURCE, is_urgent).await,
+        Port::Udp(_) => probe_udp(backend.address, is_suspect).await,
     };
 
     result.or_else(|error| blame_backend(&error, backend.address.ip()))
+}
+
+/// Whether a failing backend of `port` may be excluded, and another one could take over its clients.
+fn can_use_other_backend(inputs: &Inputs, port: Port) -> bool {
+    inputs.may_exclude(port)
+        && inputs.backends(port).len() + inputs.fallback_backends(port).len() > 1
 }
 
 /// Probes a TCP backend with `vip` as the source address, and recognises a backend that answers only the host's own.
 ///
 /// If `is_urgent`, the first refusal is final.
 async fn probe_from_vip(backend: SocketAddr, vip: IpAddr, is_urgent: bool) -> Result<(), Fault> {
-    let mut result = tcp(backend, Some(vip), is_urgent).await;
+    let mut result = probe_tcp(backend, Some(vip), is_urgent).await;
 
     let answers_only_host = is_silent(&result) && accepts_connection(backend).await;
     if answers_only_host {
-        // Try again before blaming the backend. For a second after taking over the VIP, this host drops replies to it
-        // that match no NAT flow, because the flows may still be replicating.
-        result = tcp(backend, Some(vip), is_urgent).await;
+        // Try again before blaming the backend, because this host may have dropped the reply. For a second after taking
+        // over the VIP, it drops packets that match no NAT flow, since the flows may still be replicating.
+        result = probe_tcp(backend, Some(vip), is_urgent).await;
         if is_silent(&result) {
             return Err(Fault::IgnoresVip);
         }
@@ -112,7 +121,7 @@ fn is_unreachable_error(error: &io::Error) -> bool {
 }
 
 async fn accepts_connection(address: SocketAddr) -> bool {
-    matches!(timeout(REPLY_TIMEOUT, half_open(address, None)).await, Ok(Ok(())))
+    matches!(timeout(REPLY_TIMEOUT, half_open(address, HOST_SOURCE)).await, Ok(Ok(())))
 }
 
 /// Probes a backend on another host from this one, for use when that host's agent cannot be asked. Returns the problem,
@@ -141,8 +150,6 @@ pub(super) async fn probe_behind_proxy(
     backend: Backend,
     verdict: Verdict,
 ) -> Evidence {
-    const SAMPLES: usize = 4;
-
     if verdict == Verdict::Fails(Fault::NoProxy) && accepts_connection(port.address()).await {
         // The trace has found no proxy rule, yet the port accepts connections. So the proxy works outside netfilter.
         return Verdict::Listens.into();
@@ -150,31 +157,39 @@ pub(super) async fn probe_behind_proxy(
 
     let clients_use_proxy =
         backend.route == Route::Proxy || matches!(verdict, Verdict::NeedsProxy(_));
+    // With `externalTrafficPolicy: Local`, the proxy needs no other node. A UDP Pod need not answer a probe.
     if !clients_use_proxy || port.is_udp() || inputs.has_local_policy(port) {
         return verdict.into();
     }
 
     let pods = one_pod_per_remote_node(inputs, port);
-    let unrouted = pods.iter().find(|pod| !forwarding::has_route(pod.ip()));
-    if let Some(pod) = unrouted
+    let pod_without_route = pods.iter().find(|pod| !forwarding::has_route(pod.ip()));
+    if let Some(pod) = pod_without_route
         && verdict.failure().is_none()
     {
         return Verdict::Fails(Fault::NoRouteTo(pod.ip())).into();
     }
 
-    let source = None;
+    let unreachable = find_silent_pods(pods).await;
+    Evidence { unreachable, ..verdict.into() }
+}
+
+/// Probes the first few of `pods` concurrently over TCP, and returns those that do not answer this host.
+async fn find_silent_pods(pods: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    const SAMPLES: usize = 4;
+
     let is_urgent = false;
     let probes: Vec<_> =
-        pods.iter().take(SAMPLES).map(|pod| tcp(*pod, source, is_urgent)).collect();
+        pods.iter().take(SAMPLES).map(|pod| probe_tcp(*pod, HOST_SOURCE, is_urgent)).collect();
     let results = join_all(probes).await;
 
-    let mut unreachable = Vec::new();
+    let mut silent_pods = Vec::new();
     for (pod, result) in pods.into_iter().zip(results) {
         if is_silent(&result) {
-            unreachable.push(pod);
+            silent_pods.push(pod);
         }
     }
-    Evidence { unreachable, ..verdict.into() }
+    silent_pods
 }
 
 /// Picks one of the port's Pods from each other node.
@@ -192,10 +207,10 @@ fn one_pod_per_remote_node(inputs: &Inputs, port: Port) -> Vec<SocketAddr> {
 /// Makes staggered connection attempts, and succeeds if any does.
 ///
 /// If `is_urgent`, the first refusal is final. Otherwise a later attempt must confirm it.
-async fn tcp(address: SocketAddr, source: Option<IpAddr>, is_urgent: bool) -> io::Result<()> {
+async fn probe_tcp(address: SocketAddr, source: Option<IpAddr>, is_urgent: bool) -> io::Result<()> {
     let start = Instant::now();
     let mut attempts: FuturesUnordered<_> =
-        (0..ATTEMPTS).map(|number| tcp_attempt(address, source, number)).collect();
+        (0..ATTEMPTS).map(|number| tcp_attempt(address, source, SPACING * number)).collect();
 
     let mut first_error = None;
     while let Some(result) = attempts.next().await {
@@ -208,16 +223,20 @@ async fn tcp(address: SocketAddr, source: Option<IpAddr>, is_urgent: bool) -> io
 
     let Some(error) = first_error else { return Ok(()) };
     if error.kind() == io::ErrorKind::ConnectionRefused {
+        // Confirm the refusal later, since a stopping Pod may refuse for a moment before it is removed.
         sleep_until(start + REFUSAL_TIME).await;
-        return tcp_attempt(address, source, 0).await;
+        return tcp_attempt(address, source, Duration::ZERO).await;
     }
     Err(error)
 }
 
-/// Makes one of a probe's staggered attempts. A higher `number` starts later, and all time out at about the same
-/// moment.
-async fn tcp_attempt(address: SocketAddr, source: Option<IpAddr>, number: u32) -> io::Result<()> {
-    let delay = SPACING * number;
+/// Makes one TCP connection attempt after `delay`. The delay counts towards the timeout, so that staggered attempts all
+/// end at about the same moment.
+async fn tcp_attempt(
+    address: SocketAddr,
+    source: Option<IpAddr>,
+    delay: Duration,
+) -> io::Result<()> {
     sleep(delay).await;
 
     // The timeout runs from the attempt's actual start. With a shared deadline, a pause of this process could fail an
@@ -230,24 +249,16 @@ async fn tcp_attempt(address: SocketAddr, source: Option<IpAddr>, number: u32) -
 ///
 /// If a failure is expected (`is_suspect`), the probe starts after a delay, so that a stopping Pod can be removed
 /// first. It also waits longer, because Linux limits the rate of ICMP errors.
-async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
+async fn probe_udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
     if is_suspect {
         sleep(REFUSAL_TIME).await;
     }
 
     let socket = UdpSocket::bind(forwarding::unspecified(address.ip())).await?;
-    let options = SockRef::from(&socket);
-    // This priority and TTL mark the packets as the agent's own, which exempts them from load balancing.
-    let _ = options.set_priority(PROBE_PRIORITY);
-    if address.is_ipv4() {
-        options.set_ttl_v4(PROBE_TTL.into())?;
-        setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?;
-    } else {
-        options.set_unicast_hops_v6(PROBE_TTL.into())?;
-        setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?;
-    }
-
+    set_probe_options(&socket, address)?;
     socket.connect(address).await?;
+
+    // Send datagrams until a reply or an ICMP error arrives, or the time is up.
     let max_wait = if is_suspect { UDP_TIMEOUT } else { REPLY_TIMEOUT };
     let end = Instant::now() + max_wait;
     while Instant::now() < end {
@@ -259,5 +270,24 @@ async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
         }
     }
 
-    socket.take_error()?.map_or(Ok(()), Err)
+    match socket.take_error()? {
+        Some(icmp_error) => Err(icmp_error),
+        None => Ok(()),
+    }
+}
+
+/// Prepares a UDP socket for probing `destination`: makes it report all ICMP errors, and sets the priority and TTL that
+/// mark its packets as the agent's own, which exempts them from load balancing.
+fn set_probe_options(socket: &UdpSocket, destination: SocketAddr) -> io::Result<()> {
+    let options = SockRef::from(socket);
+    let _ = options.set_priority(PROBE_PRIORITY);
+
+    if destination.is_ipv4() {
+        options.set_ttl_v4(PROBE_TTL.into())?;
+        setsockopt(socket, sockopt::Ipv4RecvErr, &true)?;
+    } else {
+        options.set_unicast_hops_v6(PROBE_TTL.into())?;
+        setsockopt(socket, sockopt::Ipv6RecvErr, &true)?;
+    }
+    Ok(())
 }

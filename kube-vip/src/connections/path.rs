@@ -22,7 +22,7 @@ use crate::view::{Link, Mac};
 const REMOTE4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
 const REMOTE6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
 
-/// The service proxy picks a Pod at random. With this many attempts for each, it misses a given one once in 3,000 times.
+/// The service proxy picks a Pod at random. With this many attempts for each, it misses a given one once in 3,000 runs.
 const ATTEMPTS_PER_POD: usize = 8;
 const MAX_PROXY_ATTEMPTS: usize = 128;
 /// The source ranges, and the addresses of each network, that are tried in the search for a test client.
@@ -58,15 +58,14 @@ impl TracedBackend<'_> {
     /// clients do not count.
     fn is_forwarded(&self, destination: IpAddr) -> bool {
         let is_reply = self.test_clients.contains(&destination);
-        // The kernel picks the destination itself as the source only if that is one of the host's own addresses.
-        !is_reply && forwarding::source_for(destination) != Some(destination)
+        !is_reply && !forwarding::is_own_address(destination)
     }
 
     /// The verdict when `fault` stops all attempts.
     ///
     /// If netfilter translates the backend's packets, clients may still arrive through another node's service proxy.
     /// The verdict is then provisional, until that node reports whether it reaches the backend.
-    fn failure(&self, fault: Fault) -> Verdict {
+    fn verdict_when_blocked(&self, fault: Fault) -> Verdict {
         match self.backend.route {
             Route::Translated => Verdict::MayBlockProxy(fault),
             _ => Verdict::Fails(fault),
@@ -111,16 +110,30 @@ pub(crate) fn trace_servers(
 
     let verdicts = Tracer { inputs, links, counters: None }.judge(&servers)?;
 
-    let findings = servers.iter().zip(verdicts).map(|((port, server), verdict)| {
-        let (fault, severity) = match verdict {
-            Verdict::Fails(fault) => (fault, Severity::Error),
-            Verdict::Restricted(fault @ Fault::Firewall(_)) => (fault, Severity::Warning),
-            _ => return None,
-        };
-        let frontend_name = "";
-        Some(Condition { severity, ..fault.describe(frontend_name, *port, server, inputs.host()) })
-    });
-    Ok(findings.collect())
+    let mut findings = Vec::new();
+    for ((port, server), verdict) in servers.iter().zip(verdicts) {
+        findings.push(server_finding(inputs, *port, server, verdict));
+    }
+    Ok(findings)
+}
+
+/// Describes what stops the clients of a server on this host, if its `verdict` names a certain fault (an error) or a
+/// firewall rule that may be deliberate (a warning).
+fn server_finding(
+    inputs: &Inputs,
+    port: Port,
+    server: &Backend,
+    verdict: Verdict,
+) -> Option<Condition> {
+    let (fault, severity) = match verdict {
+        Verdict::Fails(fault) => (fault, Severity::Error),
+        Verdict::Restricted(fault @ Fault::Firewall(_)) => (fault, Severity::Warning),
+        _ => return None,
+    };
+
+    // Such a server belongs to no frontend.
+    let frontend_name = "";
+    Some(Condition { severity, ..fault.describe(frontend_name, port, server, inputs.host()) })
 }
 
 impl Tracer<'_> {
@@ -172,18 +185,22 @@ impl Tracer<'_> {
     /// Turns the `outcomes` of the test clients' attempts into a verdict. Also records whether they vanished while
     /// being forwarded, in which case legacy iptables may have dropped them.
     fn judge_test_clients(&self, traced: &mut TracedBackend<'_>, outcomes: &[Outcome]) -> Verdict {
-        let outcomes: Vec<_> =
+        // Each test client has made the same number of consecutive attempts, of which the worst one counts.
+        let client_outcomes: Vec<_> =
             outcomes.chunks(traced.attempts_per_client()).filter_map(worst_outcome).collect();
-        let has_any_passed = outcomes.iter().any(has_passed);
-        traced.has_lost_attempt = match outcomes.first() {
-            Some(Outcome::Lost(to)) => !has_any_passed && traced.is_forwarded(*to),
+
+        let has_any_passed = client_outcomes.iter().any(has_passed);
+        traced.has_lost_attempt = match client_outcomes.first() {
+            Some(Outcome::Lost(destination)) => {
+                !has_any_passed && traced.is_forwarded(*destination)
+            }
             _ => false,
         };
 
-        match self.verdict(traced, &outcomes) {
-            Verdict::Fails(fault) => traced.failure(fault),
-            // Real clients reach this backend through netfilter's translation, which the attempts have skipped. So
-            // their path stays unknown.
+        match self.verdict(traced, &client_outcomes) {
+            Verdict::Fails(fault) => traced.verdict_when_blocked(fault),
+            // Real clients reach this backend through netfilter's NAT, which the attempts have skipped. `Listens` says
+            // nothing about the clients' path.
             _ if traced.backend.route == Route::Translated => Verdict::Listens,
             verdict => verdict,
         }
@@ -228,19 +245,27 @@ impl Tracer<'_> {
             return Ok(());
         }
 
-        let send_burst = |min_packets: usize| -> Result<usize> {
-            let burst = attempts.repeat(min_packets.div_ceil(attempts.len()));
-            trace::run(&trace_table(&self.inputs.config.instance), &burst, &[])?;
-            Ok(burst.len())
-        };
-
-        if legacy_forward::drops_burst(is_ipv4, send_burst)? {
+        let is_dropped = legacy_forward::drops_burst(is_ipv4, |min_packets| {
+            self.send_burst(&attempts, min_packets)
+        })?;
+        if is_dropped {
             for traced in lost_backends {
                 let rule = Rule::legacy(legacy_forward::CHAIN, is_ipv4);
-                traced.verdict = traced.failure(Fault::Firewall(rule));
+                traced.verdict = traced.verdict_when_blocked(Fault::Firewall(rule));
             }
         }
         Ok(())
+    }
+
+    /// Repeats `attempts` until at least `min_packets` have been sent, and returns the actual number.
+    fn send_burst(&self, attempts: &[Attempt], min_packets: usize) -> Result<usize> {
+        let repetitions = min_packets.div_ceil(attempts.len());
+        let burst = attempts.repeat(repetitions);
+
+        // The packets only have to pass the firewall, and need not reach a backend.
+        let reachable_backends = [];
+        trace::run(&trace_table(&self.inputs.config.instance), &burst, &reachable_backends)?;
+        Ok(burst.len())
     }
 
     /// Runs one netfilter trace for all backends together, and revises their verdicts.
@@ -253,16 +278,22 @@ impl Tracer<'_> {
         attempts_for: impl Fn(&TracedBackend<'_>) -> Vec<Attempt>,
         revise: impl Fn(&mut TracedBackend<'_>, &[Outcome]) -> Option<Verdict>,
     ) -> Result<()> {
-        let attempts: Vec<_> = traced_backends.iter().map(attempts_for).collect();
-        let local = traced_backends.iter().filter(|traced| traced.backend.route == Route::Local);
-        let local_addresses: Vec<_> = local.map(|traced| traced.backend.address.ip()).collect();
+        let attempts_by_backend: Vec<_> = traced_backends.iter().map(attempts_for).collect();
+        let all_attempts = attempts_by_backend.concat();
+
+        // The trace lets SYNs through to these backends only.
+        let mut local_backends = Vec::new();
+        for traced in &*traced_backends {
+            if traced.backend.route == Route::Local {
+                local_backends.push(traced.backend.address.ip());
+            }
+        }
 
         let table = trace_table(&self.inputs.config.instance);
-        let mut all_outcomes =
-            trace::run(&table, &attempts.concat(), &local_addresses)?.into_iter();
+        let mut all_outcomes = trace::run(&table, &all_attempts, &local_backends)?.into_iter();
 
         // The outcomes are in the order of the attempts, so each backend takes the next ones.
-        for (traced, attempts) in traced_backends.iter_mut().zip(&attempts) {
+        for (traced, attempts) in traced_backends.iter_mut().zip(&attempts_by_backend) {
             let outcomes: Vec<_> = all_outcomes.by_ref().take(attempts.len()).collect();
             if let Some(verdict) = revise(traced, &outcomes) {
                 traced.verdict = verdict;
@@ -271,22 +302,16 @@ impl Tracer<'_> {
         Ok(())
     }
 
-    /// Prepares a backend's trace: picks an Ethernet uplink, preferably the VIP's own, and test clients for it.
+    /// Prepares a backend's trace: picks the uplink on which the test packets arrive, and their source addresses.
     ///
-    /// Without such an uplink, or with WireGuard, there are no test clients, and nothing is traced.
+    /// Without a suitable uplink, there are no test clients, and nothing is traced.
     fn prepare(&self, port: Port, backend: Backend) -> TracedBackend<'_> {
-        let config = &self.inputs.config;
-        let vip = port.address().ip();
-        let names = config.interface_of(&vip).into_iter().chain(config.interfaces());
-        let mut uplinks = names.filter_map(|name| self.links.get_key_value(name));
-        let uplink = if config.wireguard.is_some() {
-            None
-        } else {
-            uplinks.find(|(_, link)| link.mac != Mac::default())
+        let uplink = self.ethernet_uplink(port.address().ip());
+        let test_clients = match uplink {
+            Some((_, link)) => self.test_clients(port, link),
+            None => Vec::new(),
         };
 
-        let test_clients =
-            uplink.map(|(_, link)| self.test_clients(port, link)).unwrap_or_default();
         // `Listens` is the neutral verdict, which says nothing about the clients' path.
         TracedBackend {
             port,
@@ -296,6 +321,19 @@ impl Tracer<'_> {
             verdict: Verdict::Listens,
             has_lost_attempt: false,
         }
+    }
+
+    /// Returns the name and state of an uplink that has a MAC address, preferably the one of `vip`. With WireGuard,
+    /// there is none.
+    fn ethernet_uplink(&self, vip: IpAddr) -> Option<(&String, &Link)> {
+        let config = &self.inputs.config;
+        if config.wireguard.is_some() {
+            return None;
+        }
+
+        let names = config.interface_of(&vip).into_iter().chain(config.interfaces());
+        let mut uplinks = names.filter_map(|name| self.links.get_key_value(name));
+        uplinks.find(|(_, link)| link.mac != Mac::default())
     }
 
     /// Returns the client networks to which a Service port or a configured frontend is restricted, if it is.
@@ -311,22 +349,29 @@ impl Tracer<'_> {
     ///
     /// If the port admits only certain source ranges, an address outside them is replaced with one from those ranges.
     fn test_clients(&self, port: Port, uplink: &Link) -> Vec<IpAddr> {
-        let networks = uplink
-            .addresses
-            .iter()
-            .filter(|address| is_network(address) && !is_link_local(address.addr()));
-        let on_link = networks.filter_map(|network| self.client_in(port, network)).take(1);
-        let remote =
+        const MAX_CLIENTS: usize = 2;
+
+        let on_link = self.client_on_link(port, uplink);
+        let behind_router =
             [REMOTE4, REMOTE6].into_iter().filter(|client| self.is_usable_client(port, *client));
-        let default_clients = on_link.chain(remote);
+        let default_clients = on_link.into_iter().chain(behind_router);
 
         let Some(ranges) = self.source_ranges(port) else { return default_clients.collect() };
 
         let admitted =
             default_clients.filter(|client| ranges.iter().any(|range| range.contains(client)));
-        let from_ranges =
+        let replacements =
             ranges.iter().take(MAX_CANDIDATES).filter_map(|range| self.client_in(port, range));
-        admitted.chain(from_ranges).take(2).collect()
+        admitted.chain(replacements).take(MAX_CLIENTS).collect()
+    }
+
+    /// Picks a source address for test packets to `port` from the first subnet of `uplink` that has a usable one.
+    fn client_on_link(&self, port: Port, uplink: &Link) -> Option<IpAddr> {
+        let mut subnets = uplink
+            .addresses
+            .iter()
+            .filter(|address| is_network(address) && !is_link_local(address.addr()));
+        subnets.find_map(|subnet| self.client_in(port, subnet))
     }
 
     /// Picks a source address for test packets to `port` from the highest few addresses of `network`.
@@ -348,6 +393,7 @@ impl Tracer<'_> {
 
     /// Builds a connection attempt from `client`, addressed as the balancer would hand it to the kernel.
     fn attempt_from(&self, traced: &TracedBackend<'_>, client: IpAddr) -> Attempt {
+        // Only the eBPF programs can make a test packet arrive on the uplink. Without them, it arrives on `lo`.
         let uplink = match traced.uplink {
             Some((_, link)) if self.inputs.uses_ebpf => Some((link.index, link.mac)),
             _ => None,
@@ -389,36 +435,28 @@ impl Tracer<'_> {
     /// `Fails` is a certain fault, `Restricted` an obstacle that may be deliberate, and `Listens` means that the trace
     /// is inconclusive.
     fn verdict(&self, traced: &TracedBackend<'_>, outcomes: &[Outcome]) -> Verdict {
-        let is_proxy = traced.backend.route == Route::Proxy;
         if outcomes.iter().any(has_passed) {
-            // The backend works, but perhaps only for clients on the link.
-            return self.remote_fault(traced, outcomes).map_or(Verdict::Works, Verdict::OnLinkOnly);
+            // The backend works, but perhaps not for clients behind a router.
+            return match self.remote_fault(traced, outcomes) {
+                Some(fault) => Verdict::OnLinkOnly(fault),
+                None => Verdict::Works,
+            };
         }
 
+        // With this route, the backend is only a placeholder for a proxy's rules at the frontend's own address.
+        let is_proxy = traced.backend.route == Route::Proxy;
         match outcomes.first() {
-            // A chain of a network plugin or a service proxy has dropped it, presumably for a NetworkPolicy.
-            Some(Outcome::Dropped { table, chain, .. }) if is_managed(&table.name, chain) => {
-                if is_proxy {
-                    Verdict::Listens
-                } else {
-                    Verdict::Restricted(Fault::Policy)
-                }
-            }
             Some(Outcome::Dropped { table, chain, rule, is_reply }) => {
                 let packets = if *is_reply { Packets::Replies } else { Packets::All };
-                let fault = Fault::Firewall(Rule::new(table, chain, *rule, packets));
-                if self.may_admit_clients(traced, table, *rule) {
-                    Verdict::Restricted(fault)
-                } else {
-                    Verdict::Fails(fault)
-                }
+                self.dropped_verdict(traced, table, chain, *rule, packets)
             }
-            // The frontend's own address has sent the reset, so nothing has translated the attempt.
-            Some(Outcome::Reset(from)) if is_proxy && *from == traced.backend.address => {
+            // The frontend's own address has sent the reset, so no service proxy has translated the attempt.
+            Some(Outcome::Reset(sender)) if is_proxy && *sender == traced.backend.address => {
                 let is_service = self.inputs.service(traced.port).is_some();
                 if is_service { Verdict::Fails(Fault::NoProxy) } else { Verdict::Listens }
             }
             Some(Outcome::Lost(destination)) => self.lost_verdict(traced, *destination),
+            // No netfilter rule has dropped the attempt, yet the backend has not accepted it.
             Some(Outcome::Queued | Outcome::Unanswered | Outcome::Reset(_)) if !is_proxy => {
                 Verdict::Restricted(Fault::Policy)
             }
@@ -426,12 +464,38 @@ impl Tracer<'_> {
         }
     }
 
-    /// The verdict for an attempt that vanished on its way to `destination`.
+    /// The verdict for test `packets` that `chain` has dropped, by its rule with `handle` or else by its policy.
+    ///
+    /// `Fails` is a certain fault, `Restricted` an obstacle that may be deliberate, and `Listens` is inconclusive.
+    fn dropped_verdict(
+        &self,
+        traced: &TracedBackend<'_>,
+        table: &ListedTable,
+        chain: &str,
+        handle: Option<u64>,
+        packets: Packets,
+    ) -> Verdict {
+        // A chain of a network plugin or a service proxy presumably drops packets for a NetworkPolicy.
+        if is_managed(&table.name, chain) {
+            let is_proxy = traced.backend.route == Route::Proxy;
+            return if is_proxy { Verdict::Listens } else { Verdict::Restricted(Fault::Policy) };
+        }
+
+        let fault = Fault::Firewall(Rule::new(table, chain, handle, packets));
+        if self.may_admit_clients(traced, table, handle) {
+            Verdict::Restricted(fault)
+        } else {
+            Verdict::Fails(fault)
+        }
+    }
+
+    /// The verdict for a test packet that vanished inside this host on its way to `destination`, although no nftables
+    /// rule has dropped it. The most definite cause is that IP forwarding is off.
     fn lost_verdict(&self, traced: &TracedBackend<'_>, destination: IpAddr) -> Verdict {
-        if let Some(sysctl) = forwarding::disabled(self.inputs, traced.port.address().ip())
+        if let Some(fault) = forwarding::sysctl_fault(self.inputs, traced.port.address().ip())
             && traced.is_forwarded(destination)
         {
-            return Verdict::Fails(sysctl);
+            return Verdict::Fails(fault);
         }
 
         // An attempt can vanish without any fault: IPVS takes the proxy's packets out of the netfilter chains, and
@@ -471,6 +535,7 @@ impl Tracer<'_> {
 
         let mut may_admit = false;
         let listing = filter.rules(table, |rule: ListedRule<'_>| {
+            // A rule of the host's own firewall may admit other source addresses than those of the test clients.
             let is_allow_list = may_have_allow_list
                 && !is_managed(&table.name, rule.chain)
                 && self.selects_clients(traced, &selector_of(table, &rule));
@@ -491,17 +556,8 @@ impl Tracer<'_> {
             return false;
         }
 
-        // A rule that accepts some sources for a local Pod counts even if it names no port, but only with
-        // `externalTrafficPolicy: Local`. Otherwise its sources may be the nodes, from whose addresses kube-proxy
-        // sends.
-        if self.inputs.has_local_policy(traced.port)
-            && rule.action == Action::Accept
-            && !rule.is_negated
-        {
-            let mut pods = self.inputs.own_backends(traced.port).filter(|backend| backend.is_pod);
-            if pods.any(|pod| rule.matches(&traced.port.backend_address(pod.address))) {
-                return true;
-            }
+        if self.accepts_clients_of_local_pod(traced.port, rule) {
+            return true;
         }
 
         // Any other rule must name a port that the packets have: the backend's, or the frontend's if netfilter
@@ -511,6 +567,21 @@ impl Tracer<'_> {
         let frontend_port = traced.port.address().port();
         names_port(backend_port)
             || (names_port(frontend_port) && self.inputs.uses_netfilter(traced.port))
+    }
+
+    /// Whether a firewall rule that matches some source addresses accepts clients for one of the port's Pods on this
+    /// host, even if it names no port.
+    ///
+    /// That needs `externalTrafficPolicy: Local`. Otherwise the sources may be the nodes, from whose addresses
+    /// kube-proxy sends.
+    fn accepts_clients_of_local_pod(&self, port: Port, rule: &Selector) -> bool {
+        let accepts_sources = rule.action == Action::Accept && !rule.is_negated;
+        if !self.inputs.has_local_policy(port) || !accepts_sources {
+            return false;
+        }
+
+        let mut pods = self.inputs.own_backends(port).filter(|backend| backend.is_pod);
+        pods.any(|pod| rule.matches(&port.backend_address(pod.address)))
     }
 
     /// Finds a fault that affects only clients behind a router, for a local backend that some test client has reached.
@@ -528,17 +599,20 @@ impl Tracer<'_> {
 
         match outcome {
             // The reply leaves through a device where nothing restores the VIP as its source.
-            Outcome::Answered(_, index) if !self.inputs.translating_devices.contains(index) => {
-                let (name, _) = self.links.iter().find(|(_, link)| link.index == *index)?;
+            Outcome::Answered(_, device) if !self.inputs.translating_devices.contains(device) => {
+                let (name, _) = self.links.iter().find(|(_, link)| link.index == *device)?;
                 Some(Fault::Untranslated(name.clone()))
             }
+            // A chain of the host's firewall has dropped it, and not one of a network plugin or a service proxy.
             Outcome::Dropped { table, chain, rule, .. } if !is_managed(&table.name, chain) => {
                 Some(Fault::Firewall(Rule::new(table, chain, *rule, Packets::Routed)))
             }
             Outcome::Unanswered if traced.backend.is_pod => Some(Fault::Policy),
+            // A strict `rp_filter`, which exists only for IPv4, drops packets outside netfilter.
             Outcome::Lost(_) if client.is_ipv4() => {
-                let strict = reverse_path::strict(traced.uplink.map(|(name, _)| name).into_iter());
-                strict.first().map(|name| Fault::ReversePath((*name).clone()))
+                let uplink_name = traced.uplink.map(|(name, _)| name);
+                let strict_uplinks = reverse_path::strict(uplink_name.into_iter());
+                strict_uplinks.first().map(|name| Fault::ReversePath((*name).clone()))
             }
             _ => None,
         }

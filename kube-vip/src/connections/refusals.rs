@@ -28,15 +28,20 @@ impl Refusals {
     /// Stores the current counters, and returns the ids of the backends that have refused a connection since the last
     /// call without the client learning of it, because the eBPF programs dropped the reset.
     pub(super) fn update_counts(&mut self, reading: &[(u32, Handshakes)]) -> Vec<u32> {
-        let last = std::mem::take(&mut self.counts);
-        let mut ids = Vec::new();
-        for (id, counts) in reading.iter().filter(|(_, counts)| counts.withheld > 0) {
-            self.counts.insert(*id, counts.withheld);
-            if last.get(id) != Some(&counts.withheld) {
-                ids.push(*id);
+        let last_counts = std::mem::take(&mut self.counts);
+        let mut refusing_ids = Vec::new();
+        for (id, counters) in reading {
+            // `withheld` counts the dropped resets.
+            if counters.withheld == 0 {
+                continue;
+            }
+
+            self.counts.insert(*id, counters.withheld);
+            if last_counts.get(id) != Some(&counters.withheld) {
+                refusing_ids.push(*id);
             }
         }
-        ids
+        refusing_ids
     }
 
     /// Records which backends refuse connections but are not excluded, and returns the frontends where one has done so
@@ -46,15 +51,15 @@ impl Refusals {
         refusing_backends: impl Iterator<Item = Target>,
         now: Instant,
     ) -> BTreeSet<TransportAddr> {
-        let last = std::mem::take(&mut self.refusing_since);
-        let mut ports = BTreeSet::new();
-        for target @ (port, _) in refusing_backends {
-            let since = last.get(&target).copied().unwrap_or(now);
-            self.refusing_since.insert(target, since);
+        let previous_start_times = std::mem::take(&mut self.refusing_since);
+        let mut frontends = BTreeSet::new();
+        for (port, backend) in refusing_backends {
+            let since = previous_start_times.get(&(port, backend)).copied().unwrap_or(now);
+            self.refusing_since.insert((port, backend), since);
             if now >= since + RETRANSMISSION_TIMEOUT {
-                ports.insert(port.key());
+                frontends.insert(port.key());
             }
         }
-        ports
+        frontends
     }
 }

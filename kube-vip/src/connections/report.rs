@@ -182,6 +182,12 @@ impl Verdict {
             _ => None,
         }
     }
+
+    /// Whether a packet trace has reached the backend and met no obstacle. On a host without a default route, only the
+    /// test client on the link is traced, and that is enough.
+    pub(super) fn is_clean_trace(&self) -> bool {
+        matches!(self, Self::Works | Self::OnLinkOnly(Fault::NoDefaultRoute))
+    }
 }
 
 impl Report {

@@ -70,6 +70,13 @@ struct Probe<T> {
     last_run: Instant,
 }
 
+/// The order in which due probes start: first those without a result, and then those that have waited longest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    has_result: bool,
+    due_since: Instant,
+}
+
 impl<T: PartialEq> Probe<T> {
     fn new(now: Instant) -> Self {
         Self { phase: Phase::Idle, result: None, backoff_start: now, last_run: now }
@@ -80,6 +87,17 @@ impl<T: PartialEq> Probe<T> {
         if self.phase == Phase::Idle && (self.result.is_none() || now - self.last_run > max_age) {
             self.phase = Phase::Due(now);
         }
+    }
+
+    /// Asks for a run, unless there is a result of any age.
+    fn schedule_if_no_result(&mut self, now: Instant) {
+        self.schedule_if_older_than(Duration::MAX, now);
+    }
+
+    /// Returns `None` unless the probe is waiting to be started.
+    fn queue_position(&self) -> Option<QueuePosition> {
+        let Phase::Due(due_since) = self.phase else { return None };
+        Some(QueuePosition { has_result: self.result.is_some(), due_since })
     }
 
     /// Stores the result of a probe run, and makes the probe idle. A changed result resets the backoff between runs.
@@ -116,8 +134,10 @@ pub(super) struct Entry {
     has_withheld_refusal: bool,
     /// It has answered clients since it was last suspected, so earlier results say nothing.
     has_answered: bool,
+    /// Connects to the backend from this host.
     listener: Probe<Result<(), Fault>>,
-    path: Probe<Evidence>,
+    /// Follows a test packet through this host's netfilter rules.
+    trace: Probe<Evidence>,
     /// The last trace has met a firewall, and the next one decides.
     awaits_confirmation: bool,
     /// What the traces have assumed; `None` before the first.
@@ -143,48 +163,53 @@ impl Entry {
             has_withheld_refusal: false,
             has_answered: true,
             listener: Probe::new(now),
-            path: Probe::new(now),
+            trace: Probe::new(now),
             awaits_confirmation: false,
             delivery: None,
             traffic: None,
         }
     }
 
-    /// Schedules the backend's two probes, unless their results are recent enough for `reason`. The listener probe
-    /// connects to the backend, and the path probe traces a client's packet through this host.
-    fn refresh_probes(&mut self, port: Port, route: Route, reason: Reason, now: Instant) {
-        // These are maximum ages of a result. A probe runs if its result is missing or older.
-        const NEVER: Option<Duration> = None;
-        const AT_ONCE: Option<Duration> = Some(Duration::ZERO);
-        const IF_NO_RESULT: Option<Duration> = Some(Duration::MAX);
+    /// Schedules the probe that connects to the backend from this host, unless its result is recent enough for
+    /// `reason`.
+    fn refresh_listener_probe(&mut self, port: Port, reason: Reason, now: Instant) {
+        let max_age = match reason {
+            // A UDP server need not reply, and an empty datagram would only disturb it.
+            Reason::Counts(Behaviour::Ignores) if port.is_udp() => return,
+            // A client is about to retry a refused connection, so the result is needed quickly.
+            Reason::Counts(Behaviour::RefusalWithheld) => URGENT_INTERVAL,
+            // The backend has answered clients until just now, so an earlier result says nothing.
+            Reason::Counts(_) if self.has_answered => Duration::ZERO,
+            Reason::Counts(_) => LISTENER_INTERVAL,
+            // A result of any age will do.
+            Reason::Alarm { .. } | Reason::Forwarding => Duration::MAX,
+            Reason::Request(request_time) => now - request_time,
+        };
+        self.listener.schedule_if_older_than(max_age, now);
+    }
 
-        let (max_listener_age, max_path_age) = match reason {
-            // A datagram needs no reply, and an empty one would only disturb the server.
+    /// Schedules the trace of a test packet through this host's netfilter rules, if `reason` calls for one and the last
+    /// result is too old for it.
+    fn refresh_trace(&mut self, port: Port, reason: Reason, now: Instant) {
+        match reason {
+            // Missing replies are normal for UDP, so they are no reason to hurry.
             Reason::Counts(Behaviour::Ignores) if port.is_udp() => {
-                (NEVER, Some(self.path.backoff(TRACE_INTERVAL)))
+                self.trace.schedule_after_backoff(TRACE_INTERVAL, now);
             }
-            // A client is about to retry a refused connection, so the listener's state must be known quickly.
-            Reason::Counts(Behaviour::RefusalWithheld) => (Some(URGENT_INTERVAL), NEVER),
+            // For these, it is enough to know whether the backend listens.
+            Reason::Counts(Behaviour::RefusalWithheld) | Reason::Alarm { needs_trace: false } => {}
             // The backend has only just begun to fail.
             Reason::Counts(_) if self.has_answered => {
                 // Reset the backoff: this trace may meet a firewall in mid-reload, and then needs a prompt repeat.
-                self.path.backoff_start = now;
-                (AT_ONCE, Some(LISTENER_INTERVAL))
+                self.trace.backoff_start = now;
+                self.trace.schedule_if_older_than(LISTENER_INTERVAL, now);
             }
-            Reason::Counts(_) => (Some(LISTENER_INTERVAL), Some(self.path.backoff(TRACE_INTERVAL))),
-            Reason::Alarm { needs_trace: true } => (IF_NO_RESULT, IF_NO_RESULT),
-            Reason::Alarm { needs_trace: false } => (IF_NO_RESULT, NEVER),
-            Reason::Forwarding => (IF_NO_RESULT, Some(MAX_INTERVAL)),
-            Reason::Request(since) => (Some(now - since), Some(now - since)),
-        };
-
-        if let Some(max_age) = max_listener_age
-            && route != Route::Proxy
-        {
-            self.listener.schedule_if_older_than(max_age, now);
-        }
-        if let Some(max_age) = max_path_age {
-            self.path.schedule_if_older_than(max_age, now);
+            Reason::Counts(_) => self.trace.schedule_after_backoff(TRACE_INTERVAL, now),
+            Reason::Alarm { needs_trace: true } => self.trace.schedule_if_no_result(now),
+            Reason::Forwarding => self.trace.schedule_if_older_than(MAX_INTERVAL, now),
+            Reason::Request(request_time) => {
+                self.trace.schedule_if_older_than(now - request_time, now);
+            }
         }
     }
 
@@ -198,55 +223,59 @@ impl Entry {
         self.expires = self.expires.max(now + lifetime);
 
         match reason {
-            // The backend's own clients fail.
-            Reason::Counts(behaviour) => {
-                self.alarm_ends = now + ALARM_LIFETIME;
-                self.affects_clients = true;
-                self.has_refused |= behaviour == Behaviour::Refuses;
-                // A single refusal calls for a prompt probe, but does not show that the backend has stopped answering.
-                if behaviour == Behaviour::RefusalWithheld {
-                    self.has_withheld_refusal = true;
-                } else {
-                    self.has_answered = false;
-                }
-            }
-            // Another backend of the frontend has an alarm. It spreads to this one only until `alarm_ends`, which only
-            // this backend's own clients extend here. Otherwise two hosts would renew each other's alarms for ever.
+            Reason::Counts(behaviour) => self.record_failing_clients(behaviour, now),
+            // The clients of another backend of the frontend fail. That counts for this backend only until
+            // `alarm_ends`, because two hosts would otherwise renew each other's alarms for ever.
             Reason::Alarm { .. } => self.affects_clients |= now < self.alarm_ends,
             Reason::Forwarding | Reason::Request(_) => {}
         }
     }
 
-    /// Combines the results of the backend's two probes: the listener probe, which connects to it from this host, and
-    /// the path probe, which traces a client's packet through netfilter.
-    ///
-    /// Returns `None` if neither has a result, or if the trace found no failure and the listener probe is still
-    /// pending.
+    /// Records that the handshake counters show the backend's own clients failing, in the way that `behaviour` says.
+    fn record_failing_clients(&mut self, behaviour: Behaviour, now: Instant) {
+        self.alarm_ends = now + ALARM_LIFETIME;
+        self.affects_clients = true;
+        self.has_refused |= behaviour == Behaviour::Refuses;
+
+        // A single refusal calls for a prompt probe, but does not show that the backend has stopped answering.
+        if behaviour == Behaviour::RefusalWithheld {
+            self.has_withheld_refusal = true;
+        } else {
+            self.has_answered = false;
+        }
+    }
+
+    /// Combines what is known about the backend: the listener probe, which connects to it from this host, the trace of
+    /// a test packet through netfilter, and how real clients have fared. Returns `None` if it is too early to tell.
     fn evidence(&self) -> Option<Evidence> {
-        let evidence = match (&self.listener.result, &self.path.result) {
-            (Some(Err(fault)), Some(path)) => {
-                // A rule that stops the host's own connections too is the more precise cause.
-                let is_blocked_by_firewall =
-                    matches!(path.verdict, Verdict::Fails(Fault::Firewall(_)));
-                if is_blocked_by_firewall && !self.backend.is_pod {
-                    path.clone()
-                } else {
-                    Verdict::Fails(fault.clone()).into()
-                }
-            }
-            (Some(Err(fault)), None) => Verdict::Fails(fault.clone()).into(),
-            (Some(Ok(())), Some(path)) => path.clone(),
+        let probed = match (&self.listener.result, &self.trace.result) {
+            (Some(Err(fault)), _) => self.explain_listener_fault(fault),
+            (Some(Ok(())), Some(trace)) => trace.clone(),
             (Some(Ok(())), None) => Verdict::Listens.into(),
-            (None, Some(path)) => {
+            (None, Some(trace)) => {
+                // A trace without a failure is not final while the listener probe may still find one.
                 let awaits_listener = self.listener.phase != Phase::Idle;
-                if awaits_listener && path.verdict.failure().is_none() {
+                if awaits_listener && trace.verdict.failure().is_none() {
                     return None;
                 }
-                path.clone()
+                trace.clone()
             }
             (None, None) => return None,
         };
-        Some(Evidence { traffic: self.traffic.or(evidence.traffic), ..evidence })
+        Some(Evidence { traffic: self.traffic.or(probed.traffic), ..probed })
+    }
+
+    /// Returns the evidence for a backend to which this host cannot connect because of `fault`.
+    ///
+    /// Unless the backend is a Pod, a firewall rule that the packet trace has found is the more precise cause.
+    fn explain_listener_fault(&self, fault: &Fault) -> Evidence {
+        if !self.backend.is_pod
+            && let Some(trace) = &self.trace.result
+            && matches!(trace.verdict, Verdict::Fails(Fault::Firewall(_)))
+        {
+            return trace.clone();
+        }
+        Verdict::Fails(fault.clone()).into()
     }
 
     pub(super) fn verdict(&self) -> Option<Verdict> {
@@ -254,7 +283,7 @@ impl Entry {
     }
 
     fn trace_verdict(&self) -> Option<&Verdict> {
-        self.path.result.as_ref().map(|evidence| &evidence.verdict)
+        self.trace.result.as_ref().map(|evidence| &evidence.verdict)
     }
 
     /// Whether a second trace must confirm `verdict` before it counts.
@@ -267,6 +296,14 @@ impl Entry {
         self.backend.is_pod && self.affects_clients && blames_firewall && is_new
     }
 
+    /// Schedules a second trace to confirm the last one, and keeps the entry until its result is in.
+    fn schedule_confirmation(&mut self, now: Instant) {
+        self.awaits_confirmation = true;
+        self.trace.phase = Phase::Due(now + CONFIRMATION_DELAY);
+        self.expires = self.expires.max(now + CONFIRMATION_DELAY + RESULT_LIFETIME);
+    }
+
+    /// Whether the last packet trace has found a firewall rule that stops all or some of the backend's clients.
     fn is_blocked_by_firewall(&self) -> bool {
         matches!(
             self.trace_verdict(),
@@ -288,14 +325,26 @@ impl Entry {
     }
 
     pub(super) fn is_pending(&self) -> bool {
-        self.listener.phase != Phase::Idle || self.may_trace() && self.path.phase != Phase::Idle
+        self.listener.phase != Phase::Idle || self.may_trace() && self.trace.phase != Phase::Idle
+    }
+
+    /// Schedules the probe that the backend has failed again, once its backoff has passed. That is the listener probe,
+    /// which connects from this host, or else the packet trace.
+    fn repeat_failed_probe(&mut self, port: Port, now: Instant) {
+        match self.listener.result {
+            Some(Err(Fault::Refused)) if !port.is_udp() => {
+                self.listener.schedule_after_backoff(REFUSED_INTERVAL, now);
+            }
+            Some(Err(_)) => self.listener.schedule_after_backoff(LISTENER_INTERVAL, now),
+            _ => self.trace.schedule_after_backoff(TRACE_INTERVAL, now),
+        }
     }
 
     /// When the probe that has failed last ran.
     fn failure_time(&self) -> Instant {
         match self.listener.result {
             Some(Err(_)) => self.listener.last_run,
-            _ => self.path.last_run,
+            _ => self.trace.last_run,
         }
     }
 
@@ -321,21 +370,23 @@ impl Entry {
 }
 
 #[derive(Default)]
-pub(super) struct Schedule(BTreeMap<Target, Entry>);
+pub(super) struct Schedule {
+    entries: BTreeMap<Target, Entry>,
+}
 
 impl Schedule {
     pub(super) fn entries(&self) -> impl Iterator<Item = (Port, &Entry)> + Clone {
-        self.0.iter().map(|((port, _), entry)| (*port, entry))
+        self.entries.iter().map(|((port, _), entry)| (*port, entry))
     }
 
     pub(super) fn get(&self, port: Port, backend: &Backend) -> Option<&Entry> {
-        self.0.get(&(port, backend.address))
+        self.entries.get(&(port, backend.address))
     }
 
     /// Returns the backends that refuse all real clients, and those that refuse the probe while clients of their
     /// frontend fail.
     pub(super) fn refusing(&self) -> impl Iterator<Item = Target> {
-        let refusing = self.0.iter().filter(|(_, entry)| {
+        let refusing = self.entries.iter().filter(|(_, entry)| {
             let refuses_clients = entry.traffic == Some(Traffic::Refused);
             let refuses_probe = entry.listener.result == Some(Err(Fault::Refused));
             refuses_clients || (entry.is_alarm() && refuses_probe)
@@ -343,7 +394,7 @@ impl Schedule {
         refusing.map(|(target, _)| *target)
     }
 
-    /// Schedules the probes that `reason` calls for.
+    /// Adds a backend to the probe schedule if there is room, and schedules the probes that `reason` calls for.
     ///
     /// Returns `true` if there is nothing to wait for, because their results are known or none will come.
     pub(super) fn request_probes(
@@ -358,9 +409,13 @@ impl Schedule {
             return true;
         }
         let entry =
-            self.0.entry((port, backend.address)).or_insert_with(|| Entry::new(backend, now));
+            self.entries.entry((port, backend.address)).or_insert_with(|| Entry::new(backend, now));
 
-        entry.refresh_probes(port, backend.route, reason, now);
+        // The placeholder for a proxy's rules has no socket to connect to.
+        if backend.route != Route::Proxy {
+            entry.refresh_listener_probe(port, reason, now);
+        }
+        entry.refresh_trace(port, reason, now);
         entry.record_reason(reason, now);
 
         let is_known_to_fail = entry.is_alarm();
@@ -374,17 +429,23 @@ impl Schedule {
     }
 
     fn is_full(&self, port: Port) -> bool {
-        let of_port = self.0.keys().filter(|(other, _)| *other == port);
-        self.0.len() >= MAX_BACKENDS || of_port.count() >= MAX_BACKENDS_PER_PORT
+        let of_port = self.entries.keys().filter(|(other, _)| *other == port);
+        self.entries.len() >= MAX_BACKENDS || of_port.count() >= MAX_BACKENDS_PER_PORT
     }
 
-    /// Withdraws the failures of backends that answer clients, which is better evidence than a probe.
+    /// Withdraws the failed probe results of each backend that `answers` real clients, which is better evidence than a
+    /// probe.
     pub(super) fn clear_failures(&mut self, answers: impl Fn(Target) -> bool, now: Instant) {
-        for (_, entry) in self.0.iter_mut().filter(|(target, _)| answers(**target)) {
+        for (target, entry) in &mut self.entries {
+            if !answers(*target) {
+                continue;
+            }
+
             entry.has_refused = false;
             entry.has_answered = true;
+            // Count it as a successful connection from this host, and discard a packet trace that contradicts it.
             entry.listener.finish(Ok(()), now);
-            entry.path.result.take_if(|evidence| {
+            entry.trace.result.take_if(|evidence| {
                 evidence.rejects_clients() || matches!(evidence.verdict, Verdict::Fails(_))
             });
         }
@@ -393,7 +454,7 @@ impl Schedule {
     /// Records how each backend's real clients have fared.
     pub(super) fn set_traffic(&mut self, traffic: impl Fn(Target) -> Option<Traffic>) {
         let mut blocked = BTreeSet::new();
-        for ((port, backend), entry) in &self.0 {
+        for ((port, backend), entry) in &self.entries {
             if entry.is_blocked_by_firewall() {
                 blocked.insert(port.backend_address(*backend));
             }
@@ -401,7 +462,7 @@ impl Schedule {
 
         // Frontends share a backend's counters. If a firewall blocks the backend for one frontend, the counted failures
         // belong to that one, and must not be held against the others.
-        for (&(port, backend), entry) in &mut self.0 {
+        for (&(port, backend), entry) in &mut self.entries {
             let is_blocked_for_other_frontend =
                 !entry.is_blocked_by_firewall() && blocked.contains(&port.backend_address(backend));
             entry.traffic =
@@ -412,13 +473,9 @@ impl Schedule {
     /// Disregards unanswered connections where the host's firewall may ban some clients on purpose, provided that the
     /// traced test packets pass.
     pub(super) fn ignore_banned_clients(&mut self, inputs: &Inputs) {
-        for ((port, _), entry) in &mut self.0 {
+        for ((port, _), entry) in &mut self.entries {
             let is_unanswered = matches!(entry.traffic, Some(Traffic::Unanswered { .. }));
-            // Without a default route, only the test client on the link was traced, and it has passed.
-            let has_passed = matches!(
-                entry.trace_verdict(),
-                Some(Verdict::Works | Verdict::OnLinkOnly(Fault::NoDefaultRoute))
-            );
+            let has_passed = entry.trace_verdict().is_some_and(Verdict::is_clean_trace);
             if is_unanswered && has_passed && inputs.may_ban_clients(*port) {
                 entry.traffic = None;
             }
@@ -431,7 +488,7 @@ impl Schedule {
     /// An alarm is extended instead while it `has_effect`, such as an exclusion, because the backend then gets no
     /// clients that could fail.
     pub(super) fn end_alarms(&mut self, has_effect: impl Fn(Target) -> bool, now: Instant) {
-        for (target, entry) in self.0.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
+        for (target, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
             if has_effect(*target) {
                 entry.alarm_ends = now + ALARM_LIFETIME;
             } else if entry.alarm_ends <= now {
@@ -448,7 +505,7 @@ impl Schedule {
     /// In a rolling restart, the previous server may be back when the next one stops. That must be known before the
     /// refused clients retransmit.
     pub(super) fn reset_backoff(&mut self, port: Port, now: Instant) {
-        for (_, entry) in self.0.iter_mut().filter(|((other, _), _)| *other == port) {
+        for (_, entry) in self.entries.iter_mut().filter(|((other, _), _)| *other == port) {
             entry.listener.backoff_start = now;
         }
     }
@@ -467,7 +524,7 @@ impl Schedule {
                 own_backends.insert((port, backend.address), backend);
             }
         }
-        self.0.retain(|target, entry| {
+        self.entries.retain(|target, entry| {
             let is_unchanged = own_backends.get(target) == Some(&entry.backend);
             is_unchanged && (now < entry.expires || entry.is_alarm())
         });
@@ -477,18 +534,14 @@ impl Schedule {
 
     /// Schedules the probes that need repeating, once their pause is over.
     fn repeat_probes(&mut self, now: Instant) {
-        // These backends have refused a client that is about to retry.
-        for entry in self.0.values_mut().filter(|entry| entry.has_withheld_refusal) {
-            entry.listener.schedule_if_older_than(URGENT_INTERVAL, now);
-        }
-        // For a failing backend, repeat the probe that has failed: that of its listener, or else the trace of its path.
-        for ((port, _), entry) in self.0.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
-            match entry.listener.result {
-                Some(Err(Fault::Refused)) if !port.is_udp() => {
-                    entry.listener.schedule_after_backoff(REFUSED_INTERVAL, now);
-                }
-                Some(Err(_)) => entry.listener.schedule_after_backoff(LISTENER_INTERVAL, now),
-                _ => entry.path.schedule_after_backoff(TRACE_INTERVAL, now),
+        for ((port, _), entry) in &mut self.entries {
+            // The backend has refused a client that is about to retry.
+            if entry.has_withheld_refusal {
+                entry.listener.schedule_if_older_than(URGENT_INTERVAL, now);
+            }
+            // Both the backend's probe and real clients fail.
+            if entry.is_alarm() {
+                entry.repeat_failed_probe(*port, now);
             }
         }
     }
@@ -503,26 +556,23 @@ impl Schedule {
             deliveries.insert(port, Delivery { uses_netfilter, has_local_policy });
         }
 
-        for ((port, _), entry) in &mut self.0 {
+        for ((port, _), entry) in &mut self.entries {
             let current = deliveries[port];
             let previous = entry.delivery.replace(current);
             if previous.is_some_and(|previous| previous != current) {
-                entry.path = Probe::new(now);
+                entry.trace = Probe::new(now);
                 entry.awaits_confirmation = false;
             }
         }
     }
 
-    /// Marks up to `limit` due listener probes as running, and returns them for the caller to run. Probes without a
-    /// result come first, and then those that have waited longest.
+    /// Marks up to `limit` due listener probes, which connect to a backend, as running, and returns them for the caller
+    /// to run.
     ///
-    /// The flag says whether the probe is expected to fail, because the backend has refused clients or failed the last
-    /// one.
+    /// Each comes with whether it is expected to fail, because the backend has refused clients or failed the last
+    /// probe.
     pub(super) fn start_listeners(&mut self, limit: usize) -> Vec<(Port, Backend, bool)> {
-        let due = self.due(limit, |entry| match entry.listener.phase {
-            Phase::Due(since) => Some((entry.listener.result.is_some(), since)),
-            _ => None,
-        });
+        let due = self.next_due(limit, |entry| entry.listener.queue_position());
 
         let mut started = Vec::new();
         for (port, entry) in due {
@@ -530,91 +580,99 @@ impl Schedule {
             entry.has_withheld_refusal = false;
             let has_refused = std::mem::take(&mut entry.has_refused);
             let has_failed = matches!(entry.listener.result, Some(Err(_)));
-            started.push((port, entry.backend, has_refused || has_failed));
+            let is_expected_to_fail = has_refused || has_failed;
+            started.push((port, entry.backend, is_expected_to_fail));
         }
         started
     }
 
     /// Marks up to `limit` due traces as running and returns them, beginning with those that have no result yet.
     pub(super) fn start_traces(&mut self, limit: usize, now: Instant) -> Vec<(Port, Backend)> {
-        let due = self.due(limit, |entry| match entry.path.phase {
-            Phase::Due(since) if since <= now && entry.may_trace() => {
-                Some((entry.path.result.is_some(), since))
-            }
-            _ => None,
+        let due = self.next_due(limit, |entry| {
+            let position = entry.trace.queue_position()?;
+            // A trace that confirms an earlier one is scheduled for a later time.
+            let may_start = position.due_since <= now && entry.may_trace();
+            may_start.then_some(position)
         });
 
         let mut started = Vec::new();
         for (port, entry) in due {
-            entry.path.phase = Phase::Running;
+            entry.trace.phase = Phase::Running;
             started.push((port, entry.backend));
         }
         started
     }
 
-    /// Returns up to `limit` entries whose probes are due, sorted by `sort_key`. That returns `None` for an entry that
-    /// is not due.
-    fn due<K: Ord>(
+    /// Returns up to `limit` entries whose probes are due, the most urgent first. `queue_position` ranks an entry, or
+    /// returns `None` if it is not due.
+    fn next_due(
         &mut self,
         limit: usize,
-        sort_key: impl Fn(&Entry) -> Option<K>,
+        queue_position: impl Fn(&Entry) -> Option<QueuePosition>,
     ) -> impl Iterator<Item = (Port, &mut Entry)> {
-        let mut due: Vec<_> =
-            self.0.iter_mut().filter(|(_, entry)| sort_key(entry).is_some()).collect();
-        due.sort_by_key(|(_, entry)| sort_key(entry));
-        due.into_iter().take(limit).map(|((port, _), entry)| (*port, entry))
+        let mut due = Vec::new();
+        for ((port, _), entry) in &mut self.entries {
+            if queue_position(entry).is_some() {
+                due.push((*port, entry));
+            }
+        }
+
+        due.sort_by_key(|(_, entry)| queue_position(entry));
+        due.into_iter().take(limit)
     }
 
-    /// Records the result of a listener probe. Returns whether a failure has ended.
+    /// Records the result of a listener probe, which connects to the backend, unless the schedule has stopped waiting
+    /// for it. Returns whether the backend has recovered from a failure of that probe.
     pub(super) fn finish_listener(
         &mut self,
         target: Target,
         result: Result<(), Fault>,
         now: Instant,
     ) -> bool {
-        let entry = self.0.get_mut(&target).filter(|entry| entry.listener.phase == Phase::Running);
+        let entry =
+            self.entries.get_mut(&target).filter(|entry| entry.listener.phase == Phase::Running);
         let Some(entry) = entry else { return false };
 
         let has_recovered = result.is_ok() && matches!(entry.listener.result, Some(Err(_)));
         entry.listener.finish(result, now);
         if has_recovered {
-            entry.path = Probe::new(now);
+            // The last packet trace is outdated too.
+            entry.trace = Probe::new(now);
         }
         has_recovered
     }
 
-    /// Records the result of a trace, unless a second trace must confirm it. Returns whether a failure has ended.
+    /// Records the result of a packet trace, unless the schedule has stopped waiting for it or a second trace must
+    /// confirm it. Returns whether it replaces the verdict of a backend that was failing.
     pub(super) fn finish_trace(
         &mut self,
         target: Target,
         mut evidence: Evidence,
         now: Instant,
     ) -> bool {
-        let entry = self.0.get_mut(&target).filter(|entry| entry.path.phase == Phase::Running);
-        let Some(entry) = entry else { return false };
-
-        let is_second_trace = std::mem::take(&mut entry.awaits_confirmation);
-        if !is_second_trace && entry.needs_confirmation(&evidence.verdict) {
-            entry.awaits_confirmation = true;
-            entry.path.phase = Phase::Due(now + CONFIRMATION_DELAY);
-            entry.expires = entry.expires.max(now + CONFIRMATION_DELAY + RESULT_LIFETIME);
+        let Some(entry) = self.entries.get_mut(&target) else { return false };
+        if entry.trace.phase != Phase::Running {
             return false;
         }
 
-        // An allow list is recognised only while one of its clients is connected. Otherwise the same rule yields
-        // `Restricted`, so keep the earlier, more precise verdict.
+        let is_second_trace = std::mem::take(&mut entry.awaits_confirmation);
+        if !is_second_trace && entry.needs_confirmation(&evidence.verdict) {
+            entry.schedule_confirmation(now);
+            return false;
+        }
+
+        // A firewall's allow list is recognised only while one of its clients is connected. Otherwise the same rule
+        // yields `Restricted`, so keep the earlier, more precise verdict.
         if let Verdict::Restricted(fault) = &evidence.verdict
             && entry.trace_verdict() == Some(&Verdict::AllowList(fault.clone()))
         {
             evidence.verdict = Verdict::AllowList(fault.clone());
         }
 
-        let has_changed =
-            entry.path.result.as_ref().is_some_and(|last| last.verdict != evidence.verdict);
-        // The entry still has the previous result here.
-        let has_recovered = has_changed && entry.fails();
-        entry.path.finish(evidence, now);
-        has_recovered
+        let has_changed = entry.trace_verdict().is_some_and(|last| *last != evidence.verdict);
+        let replaces_failure = has_changed && entry.fails();
+        entry.trace.finish(evidence, now);
+        replaces_failure
     }
 
     /// The evidence about all backends, in round-robin order, so that a truncated report still covers each frontend.
@@ -623,16 +681,20 @@ impl Schedule {
     pub(super) fn verdicts(&self) -> Vec<(Target, Evidence)> {
         let mut group_sizes = BTreeMap::<(Port, bool), usize>::new();
         let mut by_round = BTreeMap::new();
-        for (&(port, backend), entry) in &self.0 {
+        for (&(port, backend), entry) in &self.entries {
             // The nth backend of each group goes into round n.
             let group = (port, entry.fails());
-            let round = group_sizes.entry(group).or_default();
-            *round += 1;
+            let group_size = group_sizes.entry(group).or_default();
+            *group_size += 1;
+            let round = *group_size;
+
             if let Some(evidence) = entry.evidence() {
-                by_round.insert((*round, (port, backend)), evidence);
+                let target = (port, backend);
+                by_round.insert((round, target), evidence);
             }
         }
 
-        by_round.into_iter().map(|((_, target), evidence)| (target, evidence)).collect()
+        // The map is sorted by round first.
+        by_round.into_iter().map(|((_round, target), evidence)| (target, evidence)).collect()
     }
 }

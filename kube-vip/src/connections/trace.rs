@@ -31,6 +31,9 @@ static TABLE_IN_USE: Mutex<()> = Mutex::new(());
 
 const LOOPBACK_INDEX: u32 = 1;
 
+const INPUT_CHAIN: &str = "input";
+const POSTROUTING_CHAIN: &str = "postrouting";
+
 /// The chains that see a packet first and after destination NAT, and those that see it last.
 const FIRST_CHAINS: [(&str, Hook<'_>); 3] = [
     ("prerouting", Hook::PreroutingFirst),
@@ -38,7 +41,7 @@ const FIRST_CHAINS: [(&str, Hook<'_>); 3] = [
     ("output", Hook::OutputFirst),
 ];
 const LAST_CHAINS: [(&str, Hook<'_>); 2] =
-    [("input", Hook::InputLast), ("postrouting", Hook::BeforeSourceNat)];
+    [(INPUT_CHAIN, Hook::InputLast), (POSTROUTING_CHAIN, Hook::BeforeSourceNat)];
 
 /// The first packet of a connection.
 #[derive(Clone, Copy)]
@@ -49,6 +52,26 @@ pub(super) struct Attempt {
     pub(super) uplink: Option<(u32, Mac)>,
     /// Selects the backend, if netfilter translates the packet.
     pub(super) label: Option<u32>,
+}
+
+impl Attempt {
+    /// Wraps an IP `packet` in an Ethernet frame that comes back into this host when it is sent. Returns the index of
+    /// the interface to send it on, and the frame.
+    fn frame(&self, packet: &[u8]) -> (u32, Vec<u8>) {
+        let Some((uplink_index, Mac(uplink_mac))) = self.uplink else {
+            let no_mac = Mac::default();
+            return (
+                LOOPBACK_INDEX,
+                frames::ethernet(no_mac, no_mac, self.client.is_ipv4(), packet),
+            );
+        };
+
+        // The netfilter rule that picks the backend reads the backend's label from the source MAC address.
+        let source_mac = self.label.map_or(uplink_mac, kube_vip_common::label::to_mac);
+        // This EtherType makes the uplink's egress program feed a copy back into the uplink's ingress.
+        let ethertype = LOOPBACK_ETHERTYPE.to_be_bytes();
+        (uplink_index, [&uplink_mac[..], &source_mac, &ethertype, packet].concat())
+    }
 }
 
 /// How far an attempt has come.
@@ -76,7 +99,7 @@ pub(super) enum Outcome {
 
 impl Outcome {
     /// Whether a later event may still change it.
-    fn is_open(&self) -> bool {
+    fn may_change(&self) -> bool {
         matches!(self, Self::Unseen | Self::Lost(_) | Self::Queued | Self::Unanswered)
     }
 }
@@ -91,82 +114,62 @@ pub(super) fn run(
     attempts: &[Attempt],
     backends: &[IpAddr],
 ) -> Result<Vec<Outcome>> {
-    /// The first source port is a random one in 32768..49152, so that those of all attempts fit above it.
-    const LOWEST_PORT: u16 = 0x8000;
-    const RANDOM_PORT_BITS: u32 = 14;
-
     if attempts.is_empty() {
         return Ok(Vec::new());
     }
 
     let _guard = TABLE_IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
-
-    // The low bits become the marker that identifies the packets, and the high bits select the first source port.
-    let random = RandomState::new().hash_one(0);
-    let mut trace = Trace {
-        table: table_name,
-        attempts,
-        marker: random as u32,
-        first_port: LOWEST_PORT + (random >> (u64::BITS - RANDOM_PORT_BITS)) as u16,
-        outcomes: vec![Outcome::Unseen; attempts.len()],
-        packets: BTreeMap::new(),
-    };
+    let mut trace = Trace::new(table_name, attempts);
 
     let events = TraceEvents::open()?;
     let filter = Filter::open()?;
     // The eBPF egress program turns a frame into an incoming one only if it comes from this kind of socket.
     let mut socket = PacketSocket::open_fenced()?;
 
-    let mut creation = Batch::new();
-    let mut removal = Batch::new();
-    for (family, is_ipv4) in [(Family::Ipv4, true), (Family::Ipv6, false)] {
-        if attempts.iter().any(|attempt| attempt.client.is_ipv4() == is_ipv4) {
-            let table = Table { family, name: table_name };
-            let backends = backends.iter().filter(|backend| backend.is_ipv4() == is_ipv4);
-            add_rules(&mut creation, table, trace.marker, backends);
-            removal.delete_table(table);
-        }
-    }
-
-    filter.change(creation)?;
+    let (create_tables, delete_tables) = trace.table_changes(backends);
+    filter.change(create_tables)?;
     let result = trace.exchange(&events, &mut socket);
-    filter.change(removal)?;
-    result.map(|()| trace.outcomes)
+    // The tables are deleted even if the trace has failed.
+    filter.change(delete_tables)?;
+
+    result?;
+    Ok(trace.outcomes)
 }
 
-/// Creates the table that turns on `nftrace` for the test packets: TCP SYNs with the sequence number `number`, the
-/// replies to them, and UDP datagrams with `number` as their payload.
+/// Creates the table that turns on `nftrace` for the test packets: TCP SYNs with the sequence number `marker`, the
+/// replies to them, and UDP datagrams with `marker` as their payload.
 ///
 /// The table also keeps those packets from leaving the host, except for SYNs to `backends`.
 fn add_rules<'a>(
     batch: &mut Batch,
     table: Table<'_>,
-    number: u32,
+    marker: u32,
     backends: impl Iterator<Item = &'a IpAddr>,
 ) {
     const SEQUENCE_OFFSET: u32 = 4;
     const ACKNOWLEDGEMENT_OFFSET: u32 = 8;
     const UDP_PAYLOAD_OFFSET: u32 = 8;
 
-    let marker = number.to_be_bytes();
-    let acknowledgement = number.wrapping_add(1).to_be_bytes();
-    let syn = match_segment(&[TCP], SEQUENCE_OFFSET, &marker);
+    let marker_bytes = marker.to_be_bytes();
+    let acknowledgement = marker.wrapping_add(1).to_be_bytes();
+    let syn = match_segment(&[TCP], SEQUENCE_OFFSET, &marker_bytes);
     let reply = match_segment(&[TCP], ACKNOWLEDGEMENT_OFFSET, &acknowledgement);
-    let datagram = match_segment(&[UDP], UDP_PAYLOAD_OFFSET, &marker);
+    let datagram = match_segment(&[UDP], UDP_PAYLOAD_OFFSET, &marker_bytes);
 
     recreate_table(batch, table);
 
-    let [(input_chain, _), (postrouting_chain, _)] = LAST_CHAINS;
+    // These rules come first, as exceptions to the drops in the same chain below.
     for backend in backends {
-        accept_to_backend(batch, table, postrouting_chain, &syn, *backend);
+        accept_to_backend(batch, table, POSTROUTING_CHAIN, &syn, *backend);
     }
 
     // No server may receive a datagram, since it would take it for a request.
-    add_rule(batch, table, input_chain, &datagram, &[Do(Verdict::Drop)]);
+    add_rule(batch, table, INPUT_CHAIN, &datagram, &[Do(Verdict::Drop)]);
 
+    // This puts the value 1 into register `One`, and sets the packet's trace flag from there.
     let enable_nftrace = [Put(One, &[1]), SetTrace(One)];
     for packet in [syn, reply, datagram] {
-        add_rule(batch, table, postrouting_chain, &packet, &[Do(Verdict::Drop)]);
+        add_rule(batch, table, POSTROUTING_CHAIN, &packet, &[Do(Verdict::Drop)]);
         for (chain, _) in FIRST_CHAINS {
             add_rule(batch, table, chain, &packet, &enable_nftrace);
         }
@@ -197,7 +200,8 @@ fn recreate_table(batch: &mut Batch, table: Table<'_>) {
     }
 }
 
-/// Adds a rule that accepts what matches `packet` and is addressed to `backend`.
+/// Adds an nftables rule to `chain` that accepts a packet if it matches the expressions in `packet` and is addressed to
+/// `backend`.
 fn accept_to_backend(
     batch: &mut Batch,
     table: Table<'_>,
@@ -214,11 +218,12 @@ fn accept_to_backend(
     } else {
         IPV6_DESTINATION_OFFSET
     };
-    let destination =
-        Expression::Packet { offset: destination_offset, length: address.len() as u32, to: One };
 
-    let accept = [destination, Compare(One, Comparison::Equal, &address), Do(Verdict::Accept)];
-    add_rule(batch, table, chain, packet, &accept);
+    // Load the destination from the IP header into register `One`, and go on only if it is the backend's address.
+    let load_destination =
+        Expression::Packet { offset: destination_offset, length: address.len() as u32, to: One };
+    let is_backend = Compare(One, Comparison::Equal, &address);
+    add_rule(batch, table, chain, packet, &[load_destination, is_backend, Do(Verdict::Accept)]);
 }
 
 fn add_rule(
@@ -243,31 +248,73 @@ struct Trace<'a> {
     packets: BTreeMap<u32, TracedPacket>,
 }
 
-impl Trace<'_> {
+impl<'a> Trace<'a> {
+    /// Prepares a trace of `attempts`, with a random marker to identify its packets and a random first source port.
+    fn new(table: &'a str, attempts: &'a [Attempt]) -> Self {
+        /// The first source port is in 32768..49152, so that those of all attempts fit above it.
+        const LOWEST_PORT: u16 = 0x8000;
+        const RANDOM_PORT_BITS: u32 = 14;
+
+        // The marker takes the low bits of the random number, and the port the high bits.
+        let random = RandomState::new().hash_one(0);
+        let port_offset = (random >> (u64::BITS - RANDOM_PORT_BITS)) as u16;
+        Self {
+            table,
+            attempts,
+            marker: random as u32,
+            first_port: LOWEST_PORT + port_offset,
+            outcomes: vec![Outcome::Unseen; attempts.len()],
+            packets: BTreeMap::new(),
+        }
+    }
+
+    /// Returns two nftables batches: one that creates the temporary table for each IP version that the attempts use,
+    /// and one that deletes those tables. The tables let SYNs through to `backends` only.
+    fn table_changes(&self, backends: &[IpAddr]) -> (Batch, Batch) {
+        let mut creation = Batch::new();
+        let mut removal = Batch::new();
+        for family in [Family::Ipv4, Family::Ipv6] {
+            let is_ipv4 = family == Family::Ipv4;
+            if !self.attempts.iter().any(|attempt| attempt.client.is_ipv4() == is_ipv4) {
+                continue;
+            }
+
+            let table = Table { family, name: self.table };
+            let backends = backends.iter().filter(|backend| backend.is_ipv4() == is_ipv4);
+            add_rules(&mut creation, table, self.marker, backends);
+            removal.delete_table(table);
+        }
+        (creation, removal)
+    }
+
     /// Sends all attempts, waits for their outcomes, and resets the connections that a backend has answered.
     fn exchange(&mut self, events: &TraceEvents, socket: &mut PacketSocket) -> Result<()> {
+        // The marker, by which the trace recognises its packets, is the sequence number of the SYNs.
         for index in 0..self.attempts.len() {
             self.send(socket, index, SYN, self.marker);
             self.read_events(events)?;
         }
 
-        let end = Instant::now() + TIMEOUT;
-        while self.outcomes.iter().any(Outcome::is_open) && Instant::now() < end {
-            events.wait(end.saturating_duration_since(Instant::now()));
+        let deadline = Instant::now() + TIMEOUT;
+        while self.outcomes.iter().any(Outcome::may_change) && Instant::now() < deadline {
+            events.wait(deadline.saturating_duration_since(Instant::now()));
             self.read_events(events)?;
         }
 
+        let sequence_after_syn = self.marker.wrapping_add(1);
         for (index, outcome) in self.outcomes.iter().enumerate() {
-            if matches!(outcome, Outcome::Answered(..) | Outcome::Dropped { is_reply: true, .. }) {
-                self.send(socket, index, RST, self.marker.wrapping_add(1));
+            let has_backend_replied =
+                matches!(outcome, Outcome::Answered(..) | Outcome::Dropped { is_reply: true, .. });
+            if has_backend_replied {
+                self.send(socket, index, RST, sequence_after_syn);
             }
         }
         Ok(())
     }
 
-    /// Records the events that are waiting.
+    /// Reads the netfilter trace events that have arrived, without waiting for more, and updates the outcomes.
     fn read_events(&mut self, events: &TraceEvents) -> Result<()> {
-        // Someone else may be tracing all traffic.
+        // Another program may be tracing all traffic, in which case the events would never end.
         const MAX_EVENTS: usize = 1024;
 
         for _ in 0..MAX_EVENTS {
@@ -283,54 +330,50 @@ impl Trace<'_> {
 
     /// Injects a packet of the attempt at `index`. `number` is its TCP sequence number or its UDP payload.
     fn send(&self, socket: &mut PacketSocket, index: usize, flags: u8, number: u32) {
-        let Attempt { client, destination, uplink, label } = self.attempts[index];
-        let from = SocketAddr::new(client, self.first_port + index as u16);
-        let (protocol, segment) = match destination {
-            Port::Tcp(to) => (TCP, frames::tcp(from, to, number, flags)),
-            Port::Udp(to) => (UDP, frames::udp(from, to, &number.to_be_bytes())),
-        };
-        let packet =
-            frames::ip(client, destination.address().ip(), protocol, DEFAULT_TTL, &segment);
-
-        let (interface, mac) = uplink.unwrap_or((LOOPBACK_INDEX, Mac::default()));
-        // The rule that picks the backend reads the label from the source MAC address.
-        let source = label.map_or(mac.0, kube_vip_common::label::to_mac);
-        let frame = match uplink {
-            // This EtherType makes the uplink's egress program feed a copy back into the uplink's ingress.
-            Some(_) => [&mac.0[..], &source, &LOOPBACK_ETHERTYPE.to_be_bytes(), &packet].concat(),
-            None => frames::ethernet(mac, mac, client.is_ipv4(), &packet),
+        let attempt = self.attempts[index];
+        let source = SocketAddr::new(attempt.client, self.first_port + index as u16);
+        let (protocol, segment) = match attempt.destination {
+            Port::Tcp(to) => (TCP, frames::tcp(source, to, number, flags)),
+            Port::Udp(to) => (UDP, frames::udp(source, to, &number.to_be_bytes())),
         };
 
-        // After making that copy, the egress program drops the frame, so the send reports an error even if it worked.
+        let destination = attempt.destination.address().ip();
+        let packet = frames::ip(attempt.client, destination, protocol, DEFAULT_TTL, &segment);
+        let (interface, frame) = attempt.frame(&packet);
+
+        // An uplink's egress program drops the frame after looping a copy back, so even a successful send fails.
         let _ = socket.send(interface, &frame);
     }
 
     /// Returns the index of the attempt that was sent from `client`, if any. Attempts have consecutive source ports.
-    fn index_of(&self, client: SocketAddr) -> Option<usize> {
+    fn attempt_index(&self, client: SocketAddr) -> Option<usize> {
         let index = usize::from(client.port().checked_sub(self.first_port)?);
         let attempt = self.attempts.get(index)?;
         (attempt.client == client.ip()).then_some(index)
     }
 
-    /// Updates the outcome of the attempt to which the event's packet belongs, if any.
+    /// Updates the outcome of the connection attempt to which a netfilter trace event belongs, if any.
     fn record_event(&mut self, event: TraceEvent) {
         let TraceEvent { id, packet, table, chain, rule, is_dropped, is_queued } = event;
+        // Only some events carry the packet's headers. The later ones refer to it by its trace id.
         if let Some(packet) = packet {
             self.packets.insert(id, packet);
         }
         let Some(packet) = self.packets.get(&id) else { return };
 
-        let reply = self.index_of(packet.destination);
-        let Some(index) = reply.or(self.index_of(packet.source)) else { return };
-        let is_reply = reply.is_some();
-        // Our temporary table has chains before and after all of the host's own.
+        // A reply is addressed to an attempt's client, and the attempt's own packet comes from it.
+        let replied_attempt = self.attempt_index(packet.destination);
+        let Some(index) = replied_attempt.or(self.attempt_index(packet.source)) else { return };
+        let is_reply = replied_attempt.is_some();
+
+        // The trace's temporary table has chains before and after all of the host's own.
         let is_own_table = table.name == self.table;
         let is_last_chain = is_own_table && LAST_CHAINS.iter().any(|(name, _)| *name == chain);
 
         self.outcomes[index] = if is_last_chain {
             outcome_at_last_chain(packet, is_reply, is_dropped)
         } else if is_dropped {
-            // This may replace `Reset`: for a `reject` rule, the events of its reset arrive before the rule's own.
+            // This may replace `Reset`, because the reset that a `reject` rule sends is traced before the rule itself.
             Outcome::Dropped { table, chain, rule, is_reply }
         } else if is_queued {
             Outcome::Queued

@@ -15,27 +15,31 @@ const LIFETIME: Duration = Duration::from_mins(10);
 const MAX_PORTS: usize = 128;
 
 #[derive(Default)]
-pub(super) struct UnroutedClients(BTreeMap<Port, (IpAddr, Instant)>);
+pub(super) struct UnroutedClients {
+    /// The latest such client of each frontend, and when it expires.
+    by_port: BTreeMap<Port, (IpAddr, Instant)>,
+}
 
 impl UnroutedClients {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_port.is_empty()
     }
 
     /// Remembers `client` for [`LIFETIME`] as the latest client of `port` to which this host has no route. A new port
     /// is ignored if the table is full.
     pub(super) fn add(&mut self, port: Port, client: IpAddr, now: Instant) {
-        if self.0.len() < MAX_PORTS || self.0.contains_key(&port) {
-            self.0.insert(port, (client, now + LIFETIME));
+        if self.by_port.len() < MAX_PORTS || self.by_port.contains_key(&port) {
+            self.by_port.insert(port, (client, now + LIFETIME));
         }
     }
 
     /// Forgets old clients, and those for which `is_resolved` holds.
     pub(super) fn prune(&mut self, is_resolved: impl Fn(Port, IpAddr) -> bool, now: Instant) {
-        self.0.retain(|port, (client, expires)| now < *expires && !is_resolved(*port, *client));
+        self.by_port
+            .retain(|port, (client, expires)| now < *expires && !is_resolved(*port, *client));
     }
 
     pub(super) fn list(&self) -> Vec<(Port, IpAddr)> {
-        self.0.iter().map(|(port, (client, _))| (*port, *client)).collect()
+        self.by_port.iter().map(|(port, (client, _))| (*port, *client)).collect()
     }
 }

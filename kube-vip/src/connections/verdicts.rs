@@ -30,20 +30,21 @@ pub(crate) struct Verdicts {
 }
 
 impl Verdicts {
-    /// Takes from each host's report what concerns the backends that it probes, and decides which are excluded.
+    /// Combines the probe reports of all hosts, each given with its host's name, and decides which backends are
+    /// excluded from new connections.
     pub(super) fn merge<'a>(
         inputs: &Inputs,
         reports: impl Iterator<Item = (&'a str, &'a Report)>,
     ) -> Self {
         let reports: Vec<_> = reports.collect();
         let mut merged = Self::default();
-        let mut backends = BackendCache::new();
+        let mut backend_cache = BackendCache::new();
         for &(host, report) in &reports {
-            merged.add_report(inputs, host, report, &mut backends);
+            merged.add_report(inputs, host, report, &mut backend_cache);
         }
 
-        let unrouted = merged.add_unrouted_pods(inputs, &reports);
-        merged.decide_effects(inputs, &unrouted, &mut backends);
+        let pods_without_route = merged.add_unrouted_pods(inputs, &reports);
+        merged.decide_effects(inputs, &pods_without_route, &mut backend_cache);
         merged
     }
 
@@ -54,7 +55,7 @@ impl Verdicts {
         inputs: &Inputs,
         host: &str,
         report: &Report,
-        backends: &mut BackendCache,
+        backend_cache: &mut BackendCache,
     ) {
         if let Some(fault) = &report.fault {
             self.faulty_nodes.insert(host.to_owned(), fault.clone());
@@ -62,12 +63,13 @@ impl Verdicts {
         self.has_working_peer |= report.forwards && host != inputs.host();
 
         for ((port, address), evidence) in &report.verdicts {
-            let port_backends = backends.entry(*port).or_insert_with(|| inputs.backends(*port));
-            if let Some(backend) = port_backends.get(address)
+            let backends = backend_cache.entry(*port).or_insert_with(|| inputs.backends(*port));
+            if let Some(backend) = backends.get(address)
                 && inputs.prober(*port, backend) == host
             {
                 let judgement = Judgement::new(*backend, host, evidence.clone());
-                self.add(*port, judgement, report.alarms.contains(port));
+                let affects_clients = report.alarms.contains(port);
+                self.add(*port, judgement, affects_clients);
             }
         }
     }
@@ -79,11 +81,11 @@ impl Verdicts {
         &mut self,
         inputs: &Inputs,
         unrouted: &BTreeSet<Target>,
-        backends: &mut BackendCache,
+        backend_cache: &mut BackendCache,
     ) {
         for (port, judgements) in &mut self.ports {
             let backend_count =
-                backends.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
+                backend_cache.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
 
             // A failed probe alone excludes nothing. `alarms` has the frontends where real clients fail too.
             let may_exclude = self.alarms.contains_key(port) && inputs.may_exclude(*port);
@@ -92,18 +94,9 @@ impl Verdicts {
             if inputs.has_sticky_pods(*port) {
                 keep_pods_with_sessions(judgements);
             }
+            revise_unrouted_pods(inputs, *port, judgements, unrouted);
 
-            // If an unrouted Pod stays in use, its verdict depends on whether the VIP's owner can serve the clients.
-            for (address, judgement) in judgements.iter_mut() {
-                if unrouted.contains(&(*port, *address)) && judgement.effect != Effect::Excluded {
-                    judgement.evidence.verdict = verdict_without_route_to_clients(inputs, *port);
-                }
-            }
-
-            let refusals = judgements
-                .values()
-                .filter(|judgement| judgement.evidence.verdict == Verdict::Fails(Fault::Refused));
-            let all_refuse = refusals.count() == backend_count;
+            let all_refuse = count_refusing(judgements) == backend_count;
             if may_exclude && all_refuse {
                 self.refusing.insert(*port);
             }
@@ -138,27 +131,40 @@ impl Verdicts {
                     continue;
                 }
 
-                // An exclusion would end the Pod's UDP sessions.
-                let verdict = if port.is_udp() {
-                    verdict_without_route_to_clients(inputs, port)
-                } else {
-                    Verdict::Fails(Fault::NoDefaultRoute)
-                };
-
-                for (address, backend) in inputs.backends(port) {
-                    let has_other_fault =
-                        self.verdict(port, address).and_then(Verdict::failure).is_some();
-                    if backend.node.as_deref() == Some(host) && !has_other_fault {
-                        let evidence = verdict.clone().into();
-                        let affects_clients = true;
-                        self.add(port, Judgement::new(backend, host, evidence), affects_clients);
-                        pods.insert((port, address));
-                    }
-                }
-                self.has_returned_flows |= inputs.entry_host(port) == inputs.host();
+                self.mark_pods_unrouted(inputs, port, host, &mut pods);
+                let is_owner = inputs.entry_host(port) == inputs.host();
+                self.has_returned_flows |= is_owner;
             }
         }
         pods
+    }
+
+    /// Records that the port's Pods on `host` have no route to some client, and adds them to `marked_pods`. A Pod that
+    /// already has another failure keeps that.
+    fn mark_pods_unrouted(
+        &mut self,
+        inputs: &Inputs,
+        port: Port,
+        host: &str,
+        marked_pods: &mut BTreeSet<Target>,
+    ) {
+        // `Fails` gets a Pod excluded if possible. That is avoided for UDP, where it would end the Pod's sessions.
+        let verdict = if port.is_udp() {
+            verdict_without_route_to_clients(inputs, port)
+        } else {
+            Verdict::Fails(Fault::NoDefaultRoute)
+        };
+
+        for (address, backend) in inputs.backends(port) {
+            let is_on_host = backend.node.as_deref() == Some(host);
+            let has_other_fault = self.verdict(port, address).and_then(Verdict::failure).is_some();
+            if is_on_host && !has_other_fault {
+                let judgement = Judgement::new(backend, host, verdict.clone().into());
+                let affects_clients = true;
+                self.add(port, judgement, affects_clients);
+                marked_pods.insert((port, address));
+            }
+        }
     }
 
     /// Keeps a frontend marked as "all backends refuse" if it was so in `previous`, and all backends with a verdict
@@ -271,10 +277,11 @@ impl Verdicts {
     /// whose direct path a firewall blocks is left to the service proxy.
     pub(crate) fn apply(&self, inputs: &Inputs) -> Frontends {
         let mut frontends = inputs.frontends.clone();
+        // Only the frontends where both a probe and real clients fail are modified.
         for port in self.alarms.keys() {
             if let Some(planned) = inputs.frontends.get(&port.key())
                 && planned.delegated.is_none()
-                && let Some(frontend) = self.exclude_faulty_backends(inputs, *port, planned)
+                && let Some(frontend) = self.apply_to_frontend(inputs, *port, planned)
             {
                 frontends.insert(port.key(), Arc::new(frontend));
             }
@@ -284,7 +291,7 @@ impl Verdicts {
 
     /// Applies the verdicts to one planned frontend: leaves it to the service proxy if a firewall requires that, or
     /// else excludes its failing backends. Returns `None` to keep the planned frontend.
-    fn exclude_faulty_backends(
+    fn apply_to_frontend(
         &self,
         inputs: &Inputs,
         port: Port,
@@ -296,18 +303,12 @@ impl Verdicts {
         }
 
         let mut backends = planned.served_by().into_owned();
-        if self.refusing.contains(&port) {
-            // All backends in use refuse connections. Replace them with those that a connect-only health check has
-            // excluded, since these may have recovered already.
-            let fallback_backends = inputs.fallback_backends(port);
-            for (address, backend) in &mut backends {
-                if self.verdict(port, *address).is_some() {
-                    backend.excluded = true;
-                } else if fallback_backends.contains(address) {
-                    backend.excluded = false;
-                }
-            }
-        } else if judgements.values().any(|judgement| judgement.effect == Effect::Excluded) {
+        let do_all_refuse = self.refusing.contains(&port);
+        let has_exclusions =
+            judgements.values().any(|judgement| judgement.effect == Effect::Excluded);
+        if do_all_refuse {
+            self.switch_to_fallback_backends(inputs, port, &mut backends);
+        } else if has_exclusions {
             for (address, backend) in &mut backends {
                 backend.excluded |= self.is_excluded((port, *address));
             }
@@ -322,7 +323,28 @@ impl Verdicts {
         if !has_usable_backend {
             return None;
         }
+
+        // `backends` includes the Service's Pods, so their separate list is dropped.
         Some(Frontend { backends, pods: None, delegated: None, ..planned.clone() })
+    }
+
+    /// For a frontend whose backends in use all refuse connections, excludes the probed `backends`. It readmits those
+    /// that a connect-only health check has excluded, since they may have recovered already.
+    fn switch_to_fallback_backends(
+        &self,
+        inputs: &Inputs,
+        port: Port,
+        backends: &mut BTreeMap<SocketAddr, plan::Backend>,
+    ) {
+        let fallback_backends = inputs.fallback_backends(port);
+        for (address, backend) in backends {
+            let was_probed = self.verdict(port, *address).is_some();
+            if was_probed {
+                backend.excluded = true;
+            } else if fallback_backends.contains(address) {
+                backend.excluded = false;
+            }
+        }
     }
 
     /// Describes what the probes have found wrong with a backend, even if it is harmless to clients.
@@ -349,13 +371,14 @@ impl Verdicts {
                     && let Some(finding) = judgement.finding(inputs.name(port), port)
                 {
                     let needs_proxy = matches!(judgement.evidence.verdict, Verdict::NeedsProxy(_));
+                    // The clients of such a backend still get through, by way of the service proxy.
                     let is_proxied = needs_proxy && finding.severity != Severity::Error;
                     failures.push((is_proxied, finding));
                 }
             }
         }
 
-        // A real failure takes precedence over a fallback to the service proxy.
+        // A real failure takes precedence over a fallback to the service proxy. `Error` is the smallest severity.
         let (is_proxied, finding) = failures
             .into_iter()
             .min_by_key(|(is_proxied, finding)| (*is_proxied, finding.severity))?;
@@ -373,6 +396,27 @@ impl Verdicts {
     }
 }
 
+/// Revises the verdicts of the `unrouted` Pods, whose node has no route to some client, unless they are excluded. For a
+/// Pod that stays in use, the verdict depends on whether the VIP's owner can serve those clients.
+fn revise_unrouted_pods(
+    inputs: &Inputs,
+    port: Port,
+    judgements: &mut BTreeMap<SocketAddr, Judgement>,
+    unrouted: &BTreeSet<Target>,
+) {
+    for (address, judgement) in judgements {
+        if unrouted.contains(&(port, *address)) && judgement.effect != Effect::Excluded {
+            judgement.evidence.verdict = verdict_without_route_to_clients(inputs, port);
+        }
+    }
+}
+
+/// The number of backends that refuse the probe's connection.
+fn count_refusing(judgements: &BTreeMap<SocketAddr, Judgement>) -> usize {
+    let verdicts = judgements.values().map(|judgement| &judgement.evidence.verdict);
+    verdicts.filter(|verdict| **verdict == Verdict::Fails(Fault::Refused)).count()
+}
+
 /// Whether the owner of the port's VIP reports that it has a route to `client`.
 fn owner_has_route(
     inputs: &Inputs,
@@ -384,7 +428,8 @@ fn owner_has_route(
     owners_report.is_some_and(|(_, report)| report.routed_clients.contains(&client))
 }
 
-/// The frontend left to the service proxy, if a firewall admits only the proxy's path to one of its local backends.
+/// If a firewall lets clients reach one of the local backends only through the service proxy (kube-proxy), returns a
+/// copy of the `planned` frontend that is left ("delegated") to that proxy, with the firewall rule as the cause.
 fn delegate_for_firewall(
     inputs: &Inputs,
     port: Port,
@@ -420,7 +465,8 @@ fn with_proxy(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
     Frontend { backends, pods: None, ..planned.clone() }
 }
 
-/// The verdict on a Pod whose node has no route to some clients, and sends their packets back to the VIP's owner.
+/// The verdict on a Pod whose node has no route to some clients, and sends their packets back to the VIP's owner. It
+/// depends on whether the owner can serve those clients instead.
 fn verdict_without_route_to_clients(inputs: &Inputs, port: Port) -> Verdict {
     // The owner's service proxy can serve those clients from any Pod.
     if inputs.service(port).is_some() && !inputs.has_local_policy(port) {

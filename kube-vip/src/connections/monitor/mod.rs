@@ -55,7 +55,10 @@ impl Shared {
 }
 
 impl Monitor {
-    /// Returns the handle, and the task for the caller to spawn.
+    /// Creates the monitor of failing connections. Returns its handle, and its background task for the caller to spawn.
+    ///
+    /// `counters` are the handshake counters of the eBPF programs, and `bulletin` is the channel on which the hosts
+    /// exchange their probe results.
     pub(crate) fn new(
         view: &View,
         links: watch::Receiver<Links>,
@@ -143,7 +146,8 @@ impl Monitor {
         Some(self.verdicts().faulty_nodes.get(inputs.host())?.of_node(inputs.host()))
     }
 
-    /// A backend's warning or error: from its probes if there is a verdict, and otherwise from its handshakes.
+    /// Returns the warning or error to show for a backend, if any. It comes from the probes if they have reached a
+    /// verdict, and otherwise from the handshakes of real clients.
     pub(crate) fn problem(&self, port: Port, backend: SocketAddr) -> Option<Condition> {
         let inputs = self.inputs();
         let verdicts = self.verdicts();
@@ -173,25 +177,33 @@ impl Monitor {
 
         let mut ports = Vec::new();
         for (port, backend) in targets {
-            ports.push((port, counts.loses_replies(&port.backend_address(backend))));
+            let clients_retransmit = counts.loses_replies(&port.backend_address(backend));
+            ports.push((port, clients_retransmit));
         }
         ports
     }
 
-    /// The problems of all nodes and backends.
+    /// Returns the problems of all nodes that cannot forward, and of all backends that fail a probe or their clients.
     pub(crate) fn problems(&self) -> Vec<Condition> {
         let inputs = self.inputs();
         let verdicts = self.verdicts();
 
-        let mut targets = self.failing_targets(&inputs);
+        // A backend can have a problem if its handshakes fail, or if it has been probed.
+        let mut candidates = self.failing_targets(&inputs);
         for port in verdicts.ports() {
-            targets.extend(verdicts.of(port).map(|(backend, _)| (port, backend)));
+            for (backend, _) in verdicts.of(port) {
+                candidates.push((port, backend));
+            }
         }
 
-        let nodes = verdicts.faulty_nodes.iter().map(|(host, fault)| fault.of_node(host));
-        let backends =
-            targets.into_iter().filter_map(|(port, backend)| self.problem(port, backend));
-        nodes.chain(backends).collect()
+        let mut problems = Vec::new();
+        for (host, fault) in &verdicts.faulty_nodes {
+            problems.push(fault.of_node(host));
+        }
+        for (port, backend) in candidates {
+            problems.extend(self.problem(port, backend));
+        }
+        problems
     }
 
     /// The local backends whose handshakes fail.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,17 +63,18 @@ pub(super) struct Task {
     unrouted: UnroutedClients,
     /// The contents of `NO_RETRY`; `None` while they may be an earlier agent's.
     no_retry: Option<BTreeSet<TransportAddr>>,
-    listeners: JoinSet<(Target, Result<(), Fault>)>,
+    listener_probes: JoinSet<(Target, Result<(), Fault>)>,
     /// At most one, because all use the same table.
     traces: JoinSet<Vec<(Target, Evidence)>>,
     next_trace: Instant,
     /// The peers' reports, with their arrival.
-    reports: BTreeMap<String, (Report, Instant)>,
+    peer_reports: BTreeMap<String, (Report, Instant)>,
     last_report: Report,
     last_report_time: Instant,
-    own_requests: BTreeMap<u32, Request>,
+    /// This host's runs of `doctor`, by their random id.
+    doctor_requests: BTreeMap<u32, Request>,
     /// When each run of `doctor` became known here.
-    request_times: BTreeMap<u32, Instant>,
+    doctor_start_times: BTreeMap<u32, Instant>,
     /// Why this node forwards to no Pod, as [`Self::check_forwarding`] has last found.
     node_fault: Option<Fault>,
     /// This node tells its peers that it forwards, in answer to a peer that does not.
@@ -83,6 +84,15 @@ pub(super) struct Task {
     /// The sum of all opened connections, and when it last changed.
     total_opened: u64,
     last_opened_time: Instant,
+}
+
+/// The result of probing some of this node's Pods, to find out whether it forwards at all.
+enum SampleResult {
+    /// Some probes have not finished yet.
+    Pending,
+    NotAllBlocked,
+    /// A firewall blocks all of the Pods. This is the fault of the last one.
+    AllBlocked(Fault),
 }
 
 impl Task {
@@ -101,14 +111,14 @@ impl Task {
             refusals: Refusals::default(),
             unrouted: UnroutedClients::default(),
             no_retry: None,
-            listeners: JoinSet::new(),
+            listener_probes: JoinSet::new(),
             traces: JoinSet::new(),
             next_trace: Instant::now(),
-            reports: BTreeMap::new(),
+            peer_reports: BTreeMap::new(),
             last_report: Report::default(),
             last_report_time: Instant::now(),
-            own_requests: BTreeMap::new(),
-            request_times: BTreeMap::new(),
+            doctor_requests: BTreeMap::new(),
+            doctor_start_times: BTreeMap::new(),
             node_fault: None,
             reports_forwarding: false,
             had_no_work: false,
@@ -121,16 +131,16 @@ impl Task {
     /// [`Self::reconcile`] handles shortly afterwards, together with whatever else has arrived by then.
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut next_tick = Instant::now();
-        let mut ticks = 0;
+        let mut ticks_since_audit = 0;
         let mut next_reconcile = None;
 
         loop {
             let peer_report = OptionFuture::from(self.peer_channel.as_mut().map(Bulletin::receive));
-            let has_news = tokio::select! {
+            let needs_reconcile = tokio::select! {
                 // The tick is aligned with the agent's other periodic work, to save wakeups.
                 () = sleep_until(beat::nearest(next_tick)) => {
-                    ticks = (ticks + 1) % AUDIT_INTERVALS;
-                    self.tick(ticks);
+                    ticks_since_audit = (ticks_since_audit + 1) % AUDIT_INTERVALS;
+                    self.tick(ticks_since_audit);
                     next_tick = self.next_tick(next_tick);
                     false
                 }
@@ -139,17 +149,15 @@ impl Task {
                     self.reconcile();
                     false
                 }
+                // A backend has refused a client, and the eBPF programs have dropped the reset.
                 () = self.shared.refusal_withheld.notified() => {
                     if let Some(reading) = self.read_counters() {
                         self.probe_refusing_backends(&reading);
                     }
                     true
                 }
-                Some(Ok((target, result))) = self.listeners.join_next() => {
-                    let has_recovered = self.schedule.finish_listener(target, result, Instant::now());
-                    if has_recovered {
-                        self.end_failure_streak(target);
-                    }
+                Some(Ok((target, result))) = self.listener_probes.join_next() => {
+                    self.finish_listener_probe(target, result);
                     true
                 }
                 Some(Ok(results)) = self.traces.join_next() => {
@@ -157,34 +165,51 @@ impl Task {
                     true
                 }
                 Some(Some((host, body))) = peer_report => self.receive_report(host, &body),
-                Some(request) = requests.recv(), if self.own_requests.len() < MAX_REQUESTS => {
-                    let random_id = RandomState::new().hash_one(0) as u32;
-                    self.own_requests.insert(random_id, request);
+                Some(request) = requests.recv(), if self.doctor_requests.len() < MAX_REQUESTS => {
+                    self.add_doctor_request(request);
                     true
                 }
             };
 
-            if has_news {
+            if needs_reconcile {
+                // Reconcile soon, and shorten the long pause between the ticks of an idle task.
                 next_reconcile.get_or_insert(Instant::now() + BATCH_WINDOW);
                 next_tick = next_tick.min(Instant::now() + INTERVAL);
             }
         }
     }
 
-    /// Does the periodic work. `ticks` counts the ticks since the last audit, which deletes stale map entries.
-    fn tick(&mut self, ticks: u32) {
-        let is_audit = ticks == 0;
+    /// Does the periodic work: reads the eBPF maps, checks that this node forwards packets, and updates the probes.
+    ///
+    /// If `ticks_since_audit` is zero, this tick is an audit, which also deletes stale map entries.
+    fn tick(&mut self, ticks_since_audit: u32) {
+        let is_audit = ticks_since_audit == 0;
         self.process_counters(is_audit);
         self.read_unrouted_clients(is_audit);
 
-        // Forwarding is checked at every other tick, or at each one while ticks are rare.
-        if ticks.is_multiple_of(2) || self.is_idle() {
+        // Forwarding is checked at every other tick. An idle task ticks rarely, so it checks every time.
+        if ticks_since_audit.is_multiple_of(2) || self.is_idle() {
             self.check_forwarding();
         }
+
         // Reconcile once more after the work has ended, so that the last verdicts and the last report are cleared.
         let stays_without_work = self.has_no_work() && self.had_no_work;
         if !stays_without_work {
             self.reconcile();
+        }
+    }
+
+    /// Stores a request of `kube-vip doctor` under a random id, by which the peers report that they have finished it.
+    fn add_doctor_request(&mut self, request: Request) {
+        let random_id = RandomState::new().hash_one(0) as u32;
+        self.doctor_requests.insert(random_id, request);
+    }
+
+    /// Records whether a backend listens. One that has recovered has its earlier failed handshakes forgotten.
+    fn finish_listener_probe(&mut self, target: Target, result: Result<(), Fault>) {
+        let has_recovered = self.schedule.finish_listener(target, result, Instant::now());
+        if has_recovered {
+            self.end_failure_streak(target);
         }
     }
 
@@ -232,8 +257,8 @@ impl Task {
             .inspect_err(|error| debug!(host, %error, "failed to decode a peer's probe results"))
             .unwrap_or_default();
 
-        let has_changed = self.reports.get(&host).is_none_or(|(last, _)| *last != report);
-        self.reports.insert(host, (report, Instant::now()));
+        let has_changed = self.peer_reports.get(&host).is_none_or(|(last, _)| *last != report);
+        self.peer_reports.insert(host, (report, Instant::now()));
         has_changed
     }
 
@@ -262,29 +287,43 @@ impl Task {
         let Some(reading) = self.read_counters() else { return };
         self.probe_refusing_backends(&reading);
 
-        let Some(counters) = &self.counters else { return };
         let now = Instant::now();
-        // Note when the last connection was opened, to tell when the task is idle.
-        let total_opened = reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
-        if total_opened != self.total_opened {
-            self.total_opened = total_opened;
-            self.last_opened_time = now;
-        }
+        self.record_activity(&reading, now);
 
+        let Some(counters) = &self.counters else { return };
         let mut behaviours = self.shared.counts().update(
             reading,
             |id| resolve_or_remove(counters, id),
             is_audit,
             now,
         );
+        self.clear_failures_of_answering(&behaviours, now);
+
+        behaviours.retain(|_, behaviour| *behaviour != Behaviour::Answers);
+        self.request_probes(&behaviours);
+    }
+
+    /// Notes the time if a connection has been opened since the last `reading`, to tell when the task is idle.
+    fn record_activity(&mut self, reading: &[(u32, Handshakes)], now: Instant) {
+        let total_opened: u64 = reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
+        if total_opened != self.total_opened {
+            self.total_opened = total_opened;
+            self.last_opened_time = now;
+        }
+    }
+
+    /// Withdraws the failed probe results of the backends that answer real clients.
+    fn clear_failures_of_answering(
+        &mut self,
+        behaviours: &BTreeMap<TransportAddr, Behaviour>,
+        now: Instant,
+    ) {
         self.schedule.clear_failures(
             |(port, backend)| {
                 behaviours.get(&port.backend_address(backend)) == Some(&Behaviour::Answers)
             },
             now,
         );
-        behaviours.retain(|_, behaviour| *behaviour != Behaviour::Answers);
-        self.request_probes(&behaviours);
     }
 
     /// Schedules probes of the backends whose handshake counters show suspicious `behaviours`, in each frontend that
@@ -314,50 +353,69 @@ impl Task {
     /// peer reports that it cannot forward and so needs to know whether this node can.
     fn check_forwarding(&mut self) {
         let inputs = self.inputs();
-        if let Some(sysctl) = forwarding::disabled_for_all(&inputs) {
-            let has_pods = forwarding::pods(&inputs).next().is_some();
-            self.node_fault = has_pods.then_some(sysctl);
+        if let Some(fault) = forwarding::sysctl_fault_of_all_vips(&inputs) {
+            let has_pods = forwarding::forwarded_pods(&inputs).next().is_some();
+            self.node_fault = has_pods.then_some(fault);
             self.reports_forwarding = false;
             return;
         }
 
-        let firewall_stops_clients = self
-            .schedule
-            .entries()
-            .any(|(_, entry)| entry.is_alarm() && firewall_fault(entry).is_some());
-        let has_faulty_peer = self.reports.values().any(|(report, _)| report.fault.is_some());
+        let firewall_stops_clients = self.firewall_stops_clients();
+        let has_faulty_peer = self.peer_reports.values().any(|(report, _)| report.fault.is_some());
         if !firewall_stops_clients && !has_faulty_peer {
             self.node_fault = None;
             self.reports_forwarding = false;
             return;
         }
 
+        let sample_fault = match self.probe_sample_pods(&inputs) {
+            SampleResult::Pending => return,
+            SampleResult::NotAllBlocked => None,
+            SampleResult::AllBlocked(fault) => Some(fault),
+        };
+
+        // A faulty peer gives up its addresses only if another node reports that it works.
+        self.reports_forwarding = has_faulty_peer && sample_fault.is_none() && !inputs.is_drained;
+        // Blocked probes count as this node's fault only if its clients fail too.
+        self.node_fault = if firewall_stops_clients { sample_fault } else { None };
+    }
+
+    /// Whether a firewall on this host blocks the probe of some backend, while real clients of its frontend fail too.
+    fn firewall_stops_clients(&self) -> bool {
+        self.schedule
+            .entries()
+            .any(|(_, entry)| entry.is_alarm() && firewall_fault(entry).is_some())
+    }
+
+    /// Requests probes of a sample of the local Pods, and returns whether a firewall blocks all of them.
+    fn probe_sample_pods(&mut self, inputs: &Inputs) -> SampleResult {
         let mut has_all_results = true;
-        let mut faults = Vec::new();
-        for (port, pod) in forwarding_samples(&inputs) {
+        let mut are_all_blocked = true;
+        let mut last_fault = None;
+        for (port, pod) in forwarding_samples(inputs) {
             let has_result =
                 self.schedule.request_probes(port, pod, Reason::Forwarding, Instant::now());
             has_all_results &= has_result;
-            faults.push(self.schedule.get(port, &pod).and_then(firewall_fault));
-        }
-        if !has_all_results {
-            return;
+
+            last_fault = self.schedule.get(port, &pod).and_then(firewall_fault);
+            are_all_blocked &= last_fault.is_some();
         }
 
-        let are_all_blocked = faults.iter().all(Option::is_some);
-        let node_fault = if are_all_blocked { faults.pop().flatten() } else { None };
-        // A faulty peer gives up its addresses only if another node reports that it works.
-        self.reports_forwarding = has_faulty_peer && node_fault.is_none() && !inputs.is_drained;
-        // Blocked probes count as this node's fault only if its clients fail too.
-        self.node_fault = if firewall_stops_clients { node_fault } else { None };
+        if !has_all_results {
+            return SampleResult::Pending;
+        }
+        match last_fault {
+            Some(fault) if are_all_blocked => SampleResult::AllBlocked(fault),
+            _ => SampleResult::NotAllBlocked,
+        }
     }
 
     /// Whether there is nothing to probe, and nothing to tell the peers: neither a fault, nor that this node forwards.
     fn has_no_work(&self) -> bool {
         self.schedule.entries().next().is_none()
-            && self.reports.is_empty()
+            && self.peer_reports.is_empty()
             && self.unrouted.is_empty()
-            && self.own_requests.is_empty()
+            && self.doctor_requests.is_empty()
             && self.node_fault.is_none()
             && !self.reports_forwarding
     }
@@ -369,9 +427,11 @@ impl Task {
         let inputs = self.inputs();
         let now = Instant::now();
 
-        // Update the schedule with the requests of `doctor` and with how real clients have fared.
-        self.reports.retain(|_, (_, arrived)| now < *arrived + REPORT_LIFETIME);
-        let (requested, finished) = self.schedule_doctor_probes(&inputs, now);
+        // Forget the reports of peers that have stopped repeating them.
+        self.peer_reports.retain(|_, (_, arrived)| now < *arrived + REPORT_LIFETIME);
+
+        // Update the schedule with the requests of `kube-vip doctor` and with how real clients have fared.
+        let (requested_ports, finished_requests) = self.schedule_doctor_probes(&inputs, now);
         self.schedule.set_traffic(|(port, backend)| {
             self.shared.counts().traffic(&port.backend_address(backend))
         });
@@ -383,7 +443,7 @@ impl Task {
         self.schedule.retry_and_prune(&inputs, now);
 
         // Merge the results of all hosts into new verdicts.
-        let report = self.own_report(finished);
+        let report = self.own_report(finished_requests);
         let verdicts = self.publish_verdicts(&inputs, &report, &previous);
         self.retry_newly_failing(&inputs, &verdicts, &previous, now);
 
@@ -391,20 +451,24 @@ impl Task {
         self.reply_to_doctor(&report, &verdicts, now);
         self.update_no_retry_map(&verdicts, now);
         self.probe_for_comparison(&inputs, &verdicts, now);
-        self.send_report_to_peers(report, requested, &verdicts, now);
-        self.start_probes(&inputs, now);
+        self.send_report_to_peers(report, requested_ports, &verdicts, now);
+        self.start_listener_probes(&inputs);
+        self.start_traces(&inputs, now);
     }
 
-    /// Merges this host's `report` with those of the peers, publishes the result, and signals any new effect.
+    /// Merges the probe results of this host and its peers into new verdicts, and publishes them. Wakes the agent if
+    /// they call for another plan than the `previous` ones.
     fn publish_verdicts(
         &self,
         inputs: &Inputs,
-        report: &Report,
+        own_report: &Report,
         previous: &Verdicts,
     ) -> Arc<Verdicts> {
-        let peers = self.reports.iter().map(|(host, (report, _))| (host.as_str(), report));
-        let verdicts = Verdicts::merge(inputs, peers.chain([(inputs.host(), report)]));
-        let verdicts = Arc::new(verdicts.keep_refusing_frontends(inputs, previous));
+        let peer_reports =
+            self.peer_reports.iter().map(|(host, (report, _))| (host.as_str(), report));
+        let all_reports = peer_reports.chain([(inputs.host(), own_report)]);
+        let merged = Verdicts::merge(inputs, all_reports);
+        let verdicts = Arc::new(merged.keep_refusing_frontends(inputs, previous));
 
         self.shared.verdicts.send_replace(Arc::clone(&verdicts));
         if previous.effects_on_plan() != verdicts.effects_on_plan() {
@@ -413,7 +477,8 @@ impl Task {
         verdicts
     }
 
-    /// Resets the probe backoff of the frontends that have begun to fail since the `previous` verdicts.
+    /// If a backend has begun to fail since the `previous` verdicts, probes the other failed backends of its frontend
+    /// again without the usual backoff. One of them may have recovered, and could take over the clients.
     fn retry_newly_failing(
         &mut self,
         inputs: &Inputs,
@@ -422,12 +487,14 @@ impl Task {
         now: Instant,
     ) {
         let newly_failing = verdicts.newly_failing(previous);
-        if !newly_failing.is_empty() {
-            for port in newly_failing {
-                self.schedule.reset_backoff(port, now);
-            }
-            self.schedule.retry_and_prune(inputs, now);
+        if newly_failing.is_empty() {
+            return;
         }
+
+        for port in newly_failing {
+            self.schedule.reset_backoff(port, now);
+        }
+        self.schedule.retry_and_prune(inputs, now);
     }
 
     /// Sends `report` with only the probe results that the peers need: those of the frontends that `kube-vip doctor`
@@ -453,7 +520,8 @@ impl Task {
         // An alarm means that both a backend's probe and real clients fail.
         let failing = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
         let alarms: BTreeSet<_> = failing.map(|(port, _)| port).collect();
-        let requests = self.own_requests.iter().map(|(id, request)| (*id, request.ports.clone()));
+        let requests =
+            self.doctor_requests.iter().map(|(id, request)| (*id, request.ports.clone()));
 
         Report {
             verdicts: self.schedule.verdicts(),
@@ -471,12 +539,15 @@ impl Task {
     ///
     /// A backend is excluded only if another one passes the probe that it fails.
     fn probe_for_comparison(&mut self, inputs: &Inputs, verdicts: &Verdicts, now: Instant) {
+        // An alarm means that both a backend's probe and real clients fail.
         for (port, needs_trace) in verdicts.alarms() {
-            let working = inputs
+            let backends_without_alarm: Vec<_> = inputs
                 .own_backends(port)
-                .filter(|backend| !self.schedule.get(port, backend).is_some_and(Entry::is_alarm));
-            let samples: Vec<_> = working.take(COMPARISON_BACKENDS).collect();
-            for backend in samples {
+                .filter(|backend| !self.schedule.get(port, backend).is_some_and(Entry::is_alarm))
+                .take(COMPARISON_BACKENDS)
+                .collect();
+
+            for backend in backends_without_alarm {
                 self.schedule.request_probes(port, backend, Reason::Alarm { needs_trace }, now);
             }
         }
@@ -493,26 +564,29 @@ impl Task {
             return;
         }
 
-        let is_gone = |key: &TransportAddr| !inputs.frontends.contains_key(key);
-        let should_delete_entry = |key: &TransportAddr| is_audit && is_gone(key);
-        let clients = counters.take_unrouted_clients(should_delete_entry);
-        let clients =
-            clients.inspect_err(|error| debug!(%error, "failed to read unrouted clients"));
+        let is_frontend_gone = |key: &TransportAddr| !inputs.frontends.contains_key(key);
+        let clients = counters
+            .take_unrouted_clients(|key| is_audit && is_frontend_gone(key))
+            .inspect_err(|error| debug!(%error, "failed to read unrouted clients"))
+            .unwrap_or_default();
 
         let now = Instant::now();
-        for (key, client) in clients.unwrap_or_default() {
+        for (key, client) in clients {
             if let Some(port) = Port::of(&key) {
                 self.unrouted.add(port, client, now);
             }
         }
-        self.unrouted
-            .prune(|port, client| is_gone(&port.key()) || forwarding::has_route(client), now);
+
+        self.unrouted.prune(
+            |port, client| is_frontend_gone(&port.key()) || forwarding::has_route(client),
+            now,
+        );
     }
 
     /// Of the clients to which some peer has no route, those to which this host has one.
     fn routed_clients(&self) -> Vec<IpAddr> {
         let unrouted_at_peers =
-            self.reports.values().flat_map(|(report, _)| &report.unrouted_clients);
+            self.peer_reports.values().flat_map(|(report, _)| &report.unrouted_clients);
         let clients: BTreeSet<_> = unrouted_at_peers.map(|(_, client)| *client).collect();
         clients.into_iter().filter(|client| forwarding::has_route(*client)).collect()
     }
@@ -523,14 +597,16 @@ impl Task {
     /// the client if the refusing backend does not get excluded.
     fn update_no_retry_map(&mut self, verdicts: &Verdicts, now: Instant) {
         let Some(counters) = &self.counters else { return };
-        let still_in_use = self.schedule.refusing().filter(|target| !verdicts.is_excluded(*target));
-        let ports = self.refusals.update_refusing(still_in_use, now);
-        if self.no_retry.as_ref() == Some(&ports) {
+        let refusing_backends_in_use =
+            self.schedule.refusing().filter(|target| !verdicts.is_excluded(*target));
+        let frontends = self.refusals.update_refusing(refusing_backends_in_use, now);
+        if self.no_retry.as_ref() == Some(&frontends) {
             return;
         }
 
-        self.no_retry = match counters.set_no_retry(&ports) {
-            Ok(()) => Some(ports),
+        // After a failure, the map's contents count as unknown, so that the next call writes them again.
+        self.no_retry = match counters.set_no_retry(&frontends) {
+            Ok(()) => Some(frontends),
             Err(error) => {
                 debug!(%error, "failed to update the frontends that withhold no refusals");
                 None
@@ -546,52 +622,44 @@ impl Task {
         inputs: &Inputs,
         now: Instant,
     ) -> (BTreeSet<Port>, Vec<u32>) {
-        let own_requests = self.own_requests.iter().map(|(id, request)| (id, &request.ports));
+        let own_requests = self.doctor_requests.iter().map(|(id, request)| (id, &request.ports));
         let peer_requests = self
-            .reports
+            .peer_reports
             .values()
             .flat_map(|(report, _)| &report.requests)
             .map(|(id, ports)| (id, ports));
-        let known_since = std::mem::take(&mut self.request_times);
+        // The start times are rebuilt below, which drops those of requests that have ended.
+        let known_start_times = std::mem::take(&mut self.doctor_start_times);
 
-        let mut requested = BTreeSet::new();
-        let mut finished = Vec::new();
+        let mut requested_ports = BTreeSet::new();
+        let mut finished_ids = Vec::new();
         for (id, ports) in own_requests.chain(peer_requests) {
-            // A request accepts only results from after it was first seen here.
-            let since = known_since.get(id).copied().unwrap_or(now);
-            self.request_times.insert(*id, since);
+            let start_time = known_start_times.get(id).copied().unwrap_or(now);
+            self.doctor_start_times.insert(*id, start_time);
+            requested_ports.extend(ports);
 
-            let mut is_finished = true;
-            for port in ports {
-                let limit_per_port = MAX_TRACED_BACKENDS / ports.len();
-                for backend in inputs.own_backends(*port).take(limit_per_port) {
-                    is_finished &=
-                        self.schedule.request_probes(*port, backend, Reason::Request(since), now);
-                }
-            }
-
-            requested.extend(ports);
-            if is_finished {
-                finished.push(*id);
+            let has_all_results =
+                request_fresh_results(&mut self.schedule, inputs, ports, start_time, now);
+            if has_all_results {
+                finished_ids.push(*id);
             }
         }
 
-        (requested, finished)
+        (requested_ports, finished_ids)
     }
 
-    /// Replies to this host's runs of `doctor` that all hosts have finished, or that have timed out.
-    fn reply_to_doctor(&mut self, own: &Report, verdicts: &Arc<Verdicts>, now: Instant) {
-        let ended = self.own_requests.extract_if(.., |id, request| {
-            let has_finished = |peer| {
-                self.reports.get(peer).is_some_and(|(report, _)| report.finished.contains(id))
-            };
-            let is_finished = own.finished.contains(id) && request.peers.iter().all(has_finished);
-            let has_timed_out =
-                self.request_times.get(id).is_some_and(|since| *since + REQUEST_TIMEOUT <= now);
+    /// Sends the `verdicts` to each run of `kube-vip doctor` on this host, once all hosts have finished its probes or
+    /// it has timed out. The run is then forgotten.
+    fn reply_to_doctor(&mut self, own_report: &Report, verdicts: &Arc<Verdicts>, now: Instant) {
+        let ended_requests = self.doctor_requests.extract_if(.., |id, request| {
+            let is_finished = own_report.finished.contains(id)
+                && have_peers_finished(&self.peer_reports, &request.peers, *id);
+            let start_time = self.doctor_start_times.get(id);
+            let has_timed_out = start_time.is_some_and(|start| *start + REQUEST_TIMEOUT <= now);
             is_finished || has_timed_out
         });
 
-        for (_, request) in ended {
+        for (_, request) in ended_requests {
             // The caller may have given up.
             let _ = request.reply.send(Arc::clone(verdicts));
         }
@@ -611,35 +679,68 @@ impl Task {
         }
     }
 
-    /// Spawns the probes that are due: listener probes, which connect to a backend, and netfilter traces of a client's
-    /// packet. Traces run in one batch at a time, with a pause between batches.
-    fn start_probes(&mut self, inputs: &Arc<Inputs>, now: Instant) {
-        let free_slots = MAX_LISTENER_PROBES - self.listeners.len();
+    /// Spawns the due probes that check whether a backend listens, up to [`MAX_LISTENER_PROBES`] at a time.
+    fn start_listener_probes(&mut self, inputs: &Arc<Inputs>) {
+        let free_slots = MAX_LISTENER_PROBES - self.listener_probes.len();
         for (port, backend, is_suspect) in self.schedule.start_listeners(free_slots) {
             let inputs = Arc::clone(inputs);
-            self.listeners.spawn(async move {
+            self.listener_probes.spawn(async move {
                 let result = listener::probe(&inputs, port, backend, is_suspect).await;
-                ((port, backend.address), result)
+                let target = (port, backend.address);
+                (target, result)
             });
         }
+    }
 
+    /// Spawns a batch of the due traces, which follow a test packet through netfilter. Only one batch runs at a time,
+    /// with a pause between batches.
+    fn start_traces(&mut self, inputs: &Arc<Inputs>, now: Instant) {
         let may_trace = self.traces.is_empty() && self.next_trace <= now;
-        let limit = if may_trace { MAX_TRACED_BACKENDS } else { 0 };
-        let backends = self.schedule.start_traces(limit, now);
+        if !may_trace {
+            return;
+        }
+
+        let backends = self.schedule.start_traces(MAX_TRACED_BACKENDS, now);
         if backends.is_empty() {
             return;
         }
 
         let shared = Arc::clone(&self.shared);
         let links = self.links.borrow().clone();
-        self.traces.spawn(trace(
-            shared,
-            Arc::clone(inputs),
-            links,
-            self.counters.clone(),
-            backends,
-        ));
+        let counters = self.counters.clone();
+        self.traces.spawn(trace(shared, Arc::clone(inputs), links, counters, backends));
     }
+}
+
+/// Schedules probes of this host's backends of `ports`, unless they have a result from after `start_time`. Returns
+/// whether no result is outstanding.
+fn request_fresh_results(
+    schedule: &mut Schedule,
+    inputs: &Inputs,
+    ports: &[Port],
+    start_time: Instant,
+    now: Instant,
+) -> bool {
+    let mut has_all_results = true;
+    for &port in ports {
+        let limit_per_port = MAX_TRACED_BACKENDS / ports.len();
+        for backend in inputs.own_backends(port).take(limit_per_port) {
+            has_all_results &=
+                schedule.request_probes(port, backend, Reason::Request(start_time), now);
+        }
+    }
+    has_all_results
+}
+
+/// Whether all `peers` report that they have finished the probes for the run of `kube-vip doctor` with this `id`.
+fn have_peers_finished(
+    peer_reports: &BTreeMap<String, (Report, Instant)>,
+    peers: &BTreeSet<String>,
+    id: u32,
+) -> bool {
+    peers
+        .iter()
+        .all(|peer| peer_reports.get(peer).is_some_and(|(report, _)| report.finished.contains(&id)))
 }
 
 /// Returns the backend with this id, or deletes the counters of one that is gone.
@@ -663,16 +764,19 @@ fn firewall_fault(entry: &Entry) -> Option<Fault> {
 /// It takes one Pod for each Service, protocol and target port. A firewall that blocks a single port must not make the
 /// whole node look faulty.
 fn forwarding_samples(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> {
-    let mut seen = BTreeSet::new();
-    let samples = forwarding::pods(inputs).filter(move |(frontend, pod)| {
-        let target_port = pod.address.port();
-        pod.route == Route::Local
-            && seen.insert((inputs.name(*frontend), frontend.is_udp(), target_port))
-    });
-    samples.take(FORWARDING_SAMPLES)
+    let mut sampled_groups = BTreeSet::new();
+    forwarding::forwarded_pods(inputs)
+        .filter(|(_, pod)| pod.route == Route::Local)
+        .filter(move |(frontend, pod)| {
+            let group = (inputs.name(*frontend), frontend.is_udp(), pod.address.port());
+            // This is true only for the first Pod of each group.
+            sampled_groups.insert(group)
+        })
+        .take(FORWARDING_SAMPLES)
 }
 
-/// Traces the clients' path to each backend on a blocking thread, and completes the verdicts with other checks.
+/// Traces the clients' path through netfilter to each backend, and completes the verdicts with the checks that a trace
+/// cannot make.
 async fn trace(
     shared: Arc<Shared>,
     inputs: Arc<Inputs>,
@@ -680,27 +784,41 @@ async fn trace(
     counters: Option<Arc<HandshakeCounters>>,
     backends: Vec<(Port, Backend)>,
 ) -> Vec<(Target, Evidence)> {
-    let tracing = spawn_blocking({
-        let inputs = Arc::clone(&inputs);
-        let backends = backends.clone();
-        let counters = counters.clone();
-        move || {
-            Tracer { inputs: &inputs, links: &links, counters: counters.as_deref() }
-                .judge(&backends)
-        }
-    });
-    let result = tracing.await.unwrap_or_else(|error| Err(error.into()));
-    let verdicts = result.unwrap_or_else(|error| {
-        debug!("failed to trace connections: {error:#}");
-        vec![Verdict::Listens; backends.len()]
-    });
+    let verdicts =
+        trace_on_blocking_thread(Arc::clone(&inputs), links, counters.clone(), backends.clone())
+            .await;
 
-    let targets: Vec<_> = backends.iter().map(|(port, backend)| (*port, backend.address)).collect();
+    let mut targets = Vec::new();
     let mut checks = Vec::new();
     for ((port, backend), verdict) in backends.into_iter().zip(verdicts) {
+        targets.push((port, backend.address));
         checks.push(complete_evidence(&shared, &inputs, counters.as_ref(), port, backend, verdict));
     }
-    targets.into_iter().zip(join_all(checks).await).collect()
+
+    let evidence = join_all(checks).await;
+    targets.into_iter().zip(evidence).collect()
+}
+
+/// Traces test packets through netfilter to each backend, and returns the verdicts in the same order.
+///
+/// If the trace fails, each verdict is `Listens`, which says nothing about the clients' path.
+async fn trace_on_blocking_thread(
+    inputs: Arc<Inputs>,
+    links: Links,
+    counters: Option<Arc<HandshakeCounters>>,
+    backends: Vec<(Port, Backend)>,
+) -> Vec<Verdict> {
+    let backend_count = backends.len();
+    let task = spawn_blocking(move || {
+        let tracer = Tracer { inputs: &inputs, links: &links, counters: counters.as_deref() };
+        tracer.judge(&backends)
+    });
+
+    let result = task.await.unwrap_or_else(|join_error| Err(join_error.into()));
+    result.unwrap_or_else(|error| {
+        debug!("failed to trace connections: {error:#}");
+        vec![Verdict::Listens; backend_count]
+    })
 }
 
 /// Completes the `verdict` of a packet trace with three checks that a trace cannot make:
@@ -717,12 +835,9 @@ async fn complete_evidence(
     verdict: Verdict,
 ) -> Evidence {
     let traffic = shared.counts().traffic(&port.backend_address(backend.address));
-    // Without a default route, only the test client on the link was traced, and it has passed.
-    let has_trace_passed =
-        matches!(verdict, Verdict::Works | Verdict::OnLinkOnly(Fault::NoDefaultRoute));
     let fails_real_clients =
         matches!(traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
-    if has_trace_passed
+    if verdict.is_clean_trace()
         && fails_real_clients
         && let Some(counters) = counters
         && has_dead_gateway_to_clients(Arc::clone(counters), port, backend).await
@@ -730,20 +845,28 @@ async fn complete_evidence(
         return Verdict::Fails(Fault::NoDefaultRoute).into();
     }
 
-    let is_silent = || shared.counts().is_silent(&port.backend_address(backend.address));
-    let may_ignore_clients = backend.is_pod
-        && backend.route == Route::Local
+    let is_local_pod = backend.is_pod && backend.route == Route::Local;
+    if is_local_pod
         && verdict.failure().is_none()
-        && is_silent();
-
-    if may_ignore_clients && udp_requests::answers(port, backend.address).await {
-        // The Pod answers this host. Wait before blaming it, since its replies to clients may only be slow.
-        sleep(udp_requests::TIMEOUT).await;
-        if is_silent() {
-            return Evidence::ignored_clients(verdict);
-        }
+        && ignores_udp_clients(shared, port, backend.address).await
+    {
+        return Evidence::ignored_clients(verdict);
     }
+
     listener::probe_behind_proxy(inputs, port, backend, verdict).await
+}
+
+/// Whether a UDP backend answers a request from this host, although it has replied to none of its recent clients.
+async fn ignores_udp_clients(shared: &Shared, port: Port, backend: SocketAddr) -> bool {
+    let key = port.backend_address(backend);
+    let is_silent_to_clients = shared.counts().is_silent(&key);
+    if !is_silent_to_clients || !udp_requests::answers(port, backend).await {
+        return false;
+    }
+
+    // Wait before blaming the backend, since its replies to clients may only be slow.
+    sleep(udp_requests::TIMEOUT).await;
+    shared.counts().is_silent(&key)
 }
 
 /// Whether the gateway to some client with an unfinished handshake does not answer ARP or neighbour discovery.

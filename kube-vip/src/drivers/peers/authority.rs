@@ -50,14 +50,14 @@ pub(super) struct Authority {
     /// Each VIP's recent owners, with the time at which they lost it.
     former_owners: BTreeMap<IpAddr, Vec<(Symbol, Instant)>>,
     /// The VIPs that this host has just acquired, with the acquisition time.
-    owned: BTreeMap<IpAddr, Instant>,
+    takeover_times: BTreeMap<IpAddr, Instant>,
     frontends: BTreeMap<TransportAddr, History>,
 }
 
 /// A frontend's backends since this agent first saw it.
 struct History {
-    since: Instant,
-    present: Arc<Frontend>,
+    first_seen: Instant,
+    current: Arc<Frontend>,
     /// Removed backends, newest first.
     removed: VecDeque<SocketAddr>,
     /// Hosts of removed backends. They stay while in the cluster, because TCP connections can outlive a backend's
@@ -74,17 +74,23 @@ impl Authority {
 
         self.forget_expired(now);
         self.observe_owners(&before, snapshot, now);
+        self.observe_frontends(&before, snapshot);
+    }
 
-        for Change { key: port, new, .. } in before.frontends.changes(&snapshot.frontends) {
-            if let Some(balanced) = new {
-                self.observe_frontend(*port, &balanced.frontend);
+    /// Records the backends of the frontends that have changed between two snapshots, and forgets the removed
+    /// frontends.
+    fn observe_frontends(&mut self, before: &MapSnapshot, after: &MapSnapshot) {
+        for Change { key: port, new, .. } in before.frontends.changes(&after.frontends) {
+            if let Some(entry) = new {
+                self.observe_frontend(*port, &entry.frontend);
             } else {
                 self.frontends.remove(port);
             }
         }
 
-        // Save memory: inserting many keys in order leaves the nodes of a B-tree half empty.
-        if snapshot.frontends.len() > 2 * before.frontends.len() {
+        // Inserting many keys in order leaves the nodes of a B-tree half empty. Repacking it saves memory.
+        let has_grown_much = after.frontends.len() > 2 * before.frontends.len();
+        if has_grown_much {
             pack(&mut self.frontends);
         }
     }
@@ -92,10 +98,10 @@ impl Authority {
     /// Forgets the changes of owner whose grace period is over.
     fn forget_expired(&mut self, now: Instant) {
         self.former_owners.retain(|_, owners| {
-            owners.retain(|(_, until)| now - *until < FORMER_OWNER_GRACE);
+            owners.retain(|(_, lost_at)| now - *lost_at < FORMER_OWNER_GRACE);
             !owners.is_empty()
         });
-        self.owned.retain(|_, since| now - *since < TAKEOVER_GRACE);
+        self.takeover_times.retain(|_, since| now - *since < TAKEOVER_GRACE);
     }
 
     /// Records the former owners of the VIPs that have moved, and since when this host has owned its VIPs.
@@ -110,9 +116,9 @@ impl Authority {
             let was_owned = before.owns(vip);
             let is_owned = after.owns(vip);
             if is_owned && !was_owned {
-                self.owned.insert(*vip, now);
+                self.takeover_times.insert(*vip, now);
             } else if was_owned && !is_owned {
-                self.owned.remove(vip);
+                self.takeover_times.remove(vip);
             }
         }
     }
@@ -125,8 +131,8 @@ impl Authority {
         }
 
         let history = History {
-            since: Instant::now(),
-            present: Arc::clone(frontend),
+            first_seen: Instant::now(),
+            current: Arc::clone(frontend),
             removed: VecDeque::new(),
             former_hosts: BTreeSet::new(),
         };
@@ -157,7 +163,7 @@ impl Authority {
         // Just after this host has taken over the VIP, accept any sender, because the previous owner may have held it
         // too briefly for this host to notice. That is safe, since such records never replace an owner's own entries.
         let is_just_taken_over =
-            self.owned.get(&vip).is_some_and(|since| since.elapsed() < TAKEOVER_GRACE);
+            self.takeover_times.get(&vip).is_some_and(|since| since.elapsed() < TAKEOVER_GRACE);
         is_just_taken_over && history.had_backend(server)
     }
 
@@ -174,7 +180,9 @@ impl Authority {
     fn may_run_backend(&self, host: Symbol, frontend: TransportAddr, server: SocketAddr) -> bool {
         let Some(history) = self.frontends.get(&frontend) else { return false };
         let (vip, ..) = frontend;
-        match backends(&history.present).find(|(address, _)| *address == server) {
+
+        let current_backend = backends(&history.current).find(|(address, _)| *address == server);
+        match current_backend {
             Some((_, Some(backend_host))) => backend_host == host,
             // The backend is on no known host. It may be on the VIP's owner, at an address that the configuration does
             // not list for that host.
@@ -191,12 +199,14 @@ impl Authority {
         }
 
         let Some(former) = self.former_owners.get(&vip) else { return false };
-        former.iter().any(|(owner, until)| *owner == host && until.elapsed() < FORMER_OWNER_GRACE)
+        former
+            .iter()
+            .any(|(owner, lost_at)| *owner == host && lost_at.elapsed() < FORMER_OWNER_GRACE)
     }
 
     /// Whether a connection of this age began before this agent first saw its frontend.
     pub(super) fn is_older_than_history(&self, port: &TransportAddr, age: Duration) -> bool {
-        self.frontends.get(port).is_some_and(|history| history.since.elapsed() < age + SKEW)
+        self.frontends.get(port).is_some_and(|history| history.first_seen.elapsed() < age + SKEW)
     }
 }
 
@@ -204,8 +214,8 @@ impl History {
     /// Updates a frontend's history to its `next` version, and remembers the backends that this removes, with their
     /// hosts. Those may still have connections, so peers may still report flows for them.
     fn advance(&mut self, next: &Arc<Frontend>, snapshot: &MapSnapshot) {
-        let before = std::mem::replace(&mut self.present, Arc::clone(next));
-        if backends(&before).eq(backends(next)) {
+        let previous = std::mem::replace(&mut self.current, Arc::clone(next));
+        if backends(&previous).eq(backends(next)) {
             return;
         }
 
@@ -214,14 +224,23 @@ impl History {
             self.former_hosts.retain(|host| snapshot.nodes.contains_key(host.as_str()));
         }
 
-        let staying: HashSet<_> = backends(next).collect();
-        // The history must hold all backends that this change can remove. It never shrinks, and has a minimum size.
-        let history_limit =
-            backends(&before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
-        for (server, host) in backends(&before).filter(|backend| !staying.contains(backend)) {
-            // If the history is full, its oldest entry makes room.
-            self.removed.truncate(history_limit - 1);
-            self.removed.push_front(server);
+        self.remember_removed_backends(&previous, next);
+    }
+
+    /// Remembers the backends that a frontend had `before` a change but not `after` it, and their hosts. If the list of
+    /// removed backends is full, its oldest entries make room.
+    fn remember_removed_backends(&mut self, before: &Frontend, after: &Frontend) {
+        // The list must hold all backends that this change can remove. It never shrinks, and has a minimum size.
+        let capacity = backends(before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
+
+        let remaining: HashSet<_> = backends(after).collect();
+        for (address, host) in backends(before) {
+            if remaining.contains(&(address, host)) {
+                continue;
+            }
+
+            self.removed.truncate(capacity - 1);
+            self.removed.push_front(address);
             if let Some(host) = host {
                 self.former_hosts.insert(host);
             }
@@ -229,12 +248,12 @@ impl History {
     }
 
     fn had_backend(&self, server: SocketAddr) -> bool {
-        backends(&self.present).any(|(address, _)| address == server)
+        backends(&self.current).any(|(address, _)| address == server)
             || self.removed.contains(&server)
     }
 
     fn had_host(&self, host: Symbol) -> bool {
-        backends(&self.present).any(|(_, node)| node == Some(host))
+        backends(&self.current).any(|(_, node)| node == Some(host))
             || self.former_hosts.contains(&host)
     }
 }

@@ -28,40 +28,35 @@ pub(super) struct Effects {
     pub(super) needs_nat_sync: bool,
 }
 
+/// How the frontends differ between two states of the data plane.
+#[derive(Default)]
+struct FrontendChanges {
+    has_modified: bool,
+    /// An added frontend may have been removed earlier.
+    has_returning: bool,
+    has_new_udp: bool,
+}
+
 impl Departed {
     pub(super) fn new() -> Self {
         Self { began: Instant::now(), removed_ports: Box::new(Filter::EMPTY) }
     }
 
-    /// Compares two states of the data plane, and returns which scans of the flow tables the change requires:
+    /// Compares two states of the data plane, remembers the removed frontends, and returns which scans of the flow
+    /// tables the change requires:
     ///
     /// * `needs_location_scan`: local flows may now hash to other hosts, which must be told that they live here.
     /// * `needs_nat_sync`: this host has taken over a VIP for which it may have NAT flows to replicate.
-    ///
-    /// Removed frontends are remembered, because a frontend that is added can have flows only if it has existed before.
-    pub(super) fn record_changes(&mut self, before: &MapSnapshot, now: &MapSnapshot) -> Effects {
-        // Soon after the start, any new frontend may have flows from the previous agent.
-        let mut may_have_old_flows = self.began.elapsed() < STARTUP_GRACE;
-        let mut has_changed_frontend = false;
-        let mut has_new_udp_frontend = false;
-        for change in before.frontends.changes(&now.frontends) {
-            let (address, port, protocol) = *change.key;
-            // The frontend's position in the bitmap of removed frontends.
-            let bit = Bit::of_ip(address).with_port(port);
-            match (change.old, change.new) {
-                (Some(_), Some(_)) => has_changed_frontend = true,
-                (Some(_), None) => bit.set(&mut self.removed_ports),
-                (None, _) => {
-                    may_have_old_flows |= bit.is_set(&self.removed_ports);
-                    has_new_udp_frontend |= protocol == Protocol::Udp;
-                }
-            }
-        }
+    pub(super) fn record_changes(&mut self, before: &MapSnapshot, after: &MapSnapshot) -> Effects {
+        // A new frontend can have flows only if it has existed before, under this agent or under the previous one.
+        let is_starting = self.began.elapsed() < STARTUP_GRACE;
+        let frontends = self.record_frontend_changes(before, after);
+        let may_have_old_flows = is_starting || frontends.has_returning;
 
         let mut needs_nat_sync = false;
         let mut has_changed_owner = false;
-        for change in before.vips.changes(&now.vips) {
-            let is_taken_over = now.owns(change.key) && !before.owns(change.key);
+        for change in before.vips.changes(&after.vips) {
+            let is_taken_over = after.owns(change.key) && !before.owns(change.key);
             let has_existed = change.old.is_some();
             needs_nat_sync |= is_taken_over && (may_have_old_flows || has_existed);
 
@@ -72,15 +67,39 @@ impl Departed {
             }
         }
 
-        let have_hosts_changed = before.nodes != now.nodes || before.names != now.names;
+        let have_hosts_changed = before.nodes != after.nodes || before.names != after.names;
         let may_have_moved_flows =
-            has_changed_frontend || has_changed_owner || have_hosts_changed || may_have_old_flows;
+            frontends.has_modified || has_changed_owner || have_hosts_changed || may_have_old_flows;
 
         // A new UDP frontend needs a scan too: the periodic scans of UDP sessions begin only once one has seen it.
-        Effects {
-            needs_location_scan: may_have_moved_flows || has_new_udp_frontend,
-            needs_nat_sync,
+        let needs_location_scan = may_have_moved_flows || frontends.has_new_udp;
+        Effects { needs_location_scan, needs_nat_sync }
+    }
+
+    /// Classifies how the frontends differ between two states of the data plane, and remembers the removed ones.
+    fn record_frontend_changes(
+        &mut self,
+        before: &MapSnapshot,
+        after: &MapSnapshot,
+    ) -> FrontendChanges {
+        let mut changes = FrontendChanges::default();
+        for change in before.frontends.changes(&after.frontends) {
+            let (address, port, protocol) = *change.key;
+            // The frontend's position in the bitmap of removed frontends.
+            let bit = Bit::of_ip(address).with_port(port);
+
+            let is_added = change.old.is_none();
+            let is_removed = change.new.is_none();
+            if is_added {
+                changes.has_returning |= bit.is_set(&self.removed_ports);
+                changes.has_new_udp |= protocol == Protocol::Udp;
+            } else if is_removed {
+                bit.set(&mut self.removed_ports);
+            } else {
+                changes.has_modified = true;
+            }
         }
+        changes
     }
 }
 

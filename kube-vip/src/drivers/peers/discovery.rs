@@ -59,7 +59,7 @@ pub(crate) struct Identity {
 /// Handle to the running discovery task.
 pub(super) struct DiscoveryTask {
     last_error: watch::Receiver<Option<String>>,
-    end: oneshot::Sender<()>,
+    stop_signal: oneshot::Sender<()>,
     tasks: JoinSet<()>,
 }
 
@@ -71,14 +71,15 @@ impl Discovery {
         receiver: Arc<dyn Receiver>,
         identity: Option<Identity>,
     ) -> DiscoveryTask {
-        let (end, ended) = oneshot::channel();
-        let (errors, last_error) = watch::channel(None);
+        let (stop_signal, stopped) = oneshot::channel();
+        let (error_sender, last_error) = watch::channel(None);
+
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.run(messenger, receiver, identity, errors, ended));
-        DiscoveryTask { last_error, end, tasks }
+        tasks.spawn(self.run(messenger, receiver, identity, error_sender, stopped));
+        DiscoveryTask { last_error, stop_signal, tasks }
     }
 
-    /// Runs peer discovery until `ended` fires: opens the peer port, publishes this agent's port and public key in an
+    /// Runs peer discovery until `stopped` fires: opens the peer port, publishes this agent's port and public key in an
     /// annotation of its Node, and keeps the transport (`mesh`) informed of the agents that other Nodes publish.
     ///
     /// `receiver` handles incoming messages, and `messenger` gets the handle for sending. `identity` has the keys that
@@ -89,19 +90,20 @@ impl Discovery {
         receiver: Arc<dyn Receiver>,
         identity: Option<Identity>,
         last_error: watch::Sender<Option<String>>,
-        mut ended: oneshot::Receiver<()>,
+        mut stopped: oneshot::Receiver<()>,
     ) {
         let (claim_key, mesh_keys) =
-            identity.map(|known| (known.claim_key, known.mesh_keys)).unzip();
+            identity.map(|identity| (identity.claim_key, identity.mesh_keys)).unzip();
         let mesh = tokio::select! {
-            mesh = self.listen(mesh_keys.as_ref(), &receiver, &last_error) => mesh,
-            _ = &mut ended => return,
+            mesh = self.listen_with_retries(mesh_keys.as_ref(), &receiver, &last_error) => mesh,
+            _ = &mut stopped => return,
         };
 
+        // `annotation_writer` is a task that keeps the Node's annotation set to the latest value that it was given.
         let mut published = self.annotation(&mesh, claim_key.clone());
         let server = self.server.clone();
         let nodes = self.nodes.clone();
-        let annotation =
+        let annotation_writer =
             Annotation::start(server, &self.node, (self.key, &published), nodes, last_error);
 
         loop {
@@ -110,29 +112,37 @@ impl Discovery {
             let current = self.annotation(&mesh, claim_key.clone());
             if current != published {
                 published.clone_from(&current);
-                annotation.set(current);
+                annotation_writer.set(current);
             }
 
-            // Peers accept this agent once the API shows its public key. An outdated annotation with that key will do,
-            // even if it lists other addresses.
-            let annotation_name = self.key;
-            let in_api = all_nodes.get(&self.node).and_then(|node| node.peers.get(annotation_name));
-            let own_annotation = match in_api {
-                Some(in_api) if has_own_public_key(in_api, &mesh) => in_api,
-                _ => &published,
-            };
-
-            // Update the transport's list of peers, and publish its sending handle again to signal the change.
-            mesh.know(self.discovered_peers(&all_nodes, own_annotation));
+            self.update_peer_list(&mesh, &all_nodes, &published);
+            // Publishing the sending handle again signals that the list of peers may have changed.
             messenger.send_replace(Some(mesh.post()));
 
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
                 Ok(()) = self.addresses.changed() => {}
-                _ = &mut ended => break,
+                _ = &mut stopped => break,
             }
         }
-        annotation.stop(SHUTDOWN_TIMEOUT).await;
+        annotation_writer.stop(SHUTDOWN_TIMEOUT).await;
+    }
+
+    /// Gives the transport (`mesh`) the agents that other Nodes publish. The list stays empty until the API server
+    /// shows this agent's own annotation, whose latest value is `published`, because peers would reject it until then.
+    fn update_peer_list(&self, mesh: &Mesh, nodes: &Nodes, published: &str) {
+        // Peers need only the public key, so an outdated annotation with the right key will do.
+        let own_annotation = match self.own_annotation_in(nodes) {
+            Some(stored) if has_own_public_key(stored, mesh) => stored,
+            _ => published,
+        };
+        mesh.know(self.discovered_peers(nodes, own_annotation));
+    }
+
+    /// The peer annotation of this agent's Node, as the API server has stored it.
+    fn own_annotation_in<'a>(&self, nodes: &'a Nodes) -> Option<&'a str> {
+        let node = nodes.get(&self.node)?;
+        node.peers.get(self.key).map(String::as_str)
     }
 
     /// Builds the JSON value of the Node annotation that tells peers how to reach and authenticate this agent. `claims`
@@ -154,8 +164,7 @@ impl Discovery {
     /// The discovered peers. Empty until the API shows this agent's `own` annotation, without which peers would
     /// reject it.
     fn discovered_peers(&self, nodes: &Nodes, own: &str) -> Vec<Host> {
-        let shown = nodes.get(&self.node).and_then(|node| node.peers.get(self.key));
-        if shown.map(String::as_str) != Some(own) {
+        if self.own_annotation_in(nodes) != Some(own) {
             return Vec::new();
         }
 
@@ -175,7 +184,7 @@ impl Discovery {
 
     /// Opens the port for peer connections. Retries until it can be bound, since a previous agent may still be shutting
     /// down. Meanwhile the error is published on `last_error`, and logged when it changes.
-    async fn listen(
+    async fn listen_with_retries(
         &self,
         keys: Option<&Keys>,
         receiver: &Arc<dyn Receiver>,
@@ -184,7 +193,8 @@ impl Discovery {
         loop {
             match listen(&self.node, self.port, keys, receiver).await {
                 Ok(mesh) => {
-                    if last_error.send_replace(None).is_some() {
+                    let had_failed = last_error.send_replace(None).is_some();
+                    if had_failed {
                         info!("agents on other nodes can reach this one now");
                     }
                     return mesh;
@@ -212,7 +222,7 @@ impl DiscoveryTask {
 
     /// Removes the annotation and stops discovery.
     pub(super) async fn stop(mut self) {
-        let _ = self.end.send(());
+        let _ = self.stop_signal.send(());
         let _ = timeout(2 * SHUTDOWN_TIMEOUT, self.tasks.join_next()).await;
     }
 }
@@ -221,7 +231,8 @@ fn has_own_public_key(annotation: &str, mesh: &Mesh) -> bool {
     serde_json::from_str::<PeerAnnotation>(annotation).is_ok_and(|peer| peer.key == mesh.key())
 }
 
-/// Listens on all addresses, since peers may use any of them.
+/// Opens `port` for peer connections on all addresses, since peers may use any of them. Without `keys`, the transport
+/// gets a random key pair.
 async fn listen(
     node: &str,
     port: u16,

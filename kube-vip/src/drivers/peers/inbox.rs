@@ -13,6 +13,7 @@ use super::Shared;
 use super::authority::Role;
 use super::message::{FlowLocation, Message, NatRecord, Outcome, Response, UNKNOWN_AGE};
 use super::quarantine::{Quarantine, Record};
+use crate::config::TransportAddr;
 use crate::drivers::dataplane::{
     Link, MapSnapshot, Put, Recorded, Records, SysError, Translation, Uplink,
 };
@@ -27,8 +28,8 @@ impl Receiver for Inbox {
         let from = from.to_owned();
         Box::pin(async move {
             // Write the maps on a blocking thread, so that quorum RPCs are not delayed.
-            let answer = spawn_blocking(move || shared.answer(&from, &body)).await;
-            Some(answer.ok()?.encode())
+            let response = spawn_blocking(move || shared.respond(&from, &body)).await;
+            Some(response.ok()?.encode())
         })
     }
 }
@@ -51,12 +52,14 @@ impl Shared {
     ///
     /// Records that the peer is not yet authorized to send wait in its quarantine. If some that it needed were lost
     /// there, the response makes the peer send all its records again (a resync).
-    fn answer(&self, from: &str, body: &[u8]) -> Response {
+    fn respond(&self, from: &str, body: &[u8]) -> Response {
         let mut quarantines = self.quarantines();
         let quarantine = quarantines.entry(from.to_owned()).or_default();
         quarantine.expire();
-        // A resync also starts the peer's initial sync over.
-        if quarantine.begin_resync() {
+
+        // If the peer must send everything again, this host no longer counts as having all its flows.
+        let has_begun_resync = quarantine.begin_resync();
+        if has_begun_resync {
             self.caught_up.restart_sync(from);
         }
 
@@ -69,6 +72,7 @@ impl Shared {
                 Outcome::Unsupported
             }
         };
+        // This outcome also makes the peer start over.
         if outcome == Outcome::RetryLater {
             self.caught_up.restart_sync(from);
         }
@@ -85,8 +89,9 @@ impl Shared {
         for (from, quarantine) in self.quarantines().iter_mut() {
             let records =
                 quarantine.release_authorized(|role| self.authority().grants(from.into(), role));
-            let outcome =
-                self.write(from, records).unwrap_or_else(|error| log_write_error(from, &error));
+            let outcome = self
+                .write_records(from, records)
+                .unwrap_or_else(|error| log_write_error(from, &error));
             if outcome == Outcome::RetryLater {
                 quarantine.request_resync();
             }
@@ -112,9 +117,7 @@ impl Shared {
             Message::Greeting => {
                 self.caught_up.record_greeting(from);
                 // The peer may have restarted, which the task that sends to it should find out soon.
-                if let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == from) {
-                    outbox.greeted.notify_waiters();
-                }
+                self.with_outbox(from, |outbox| outbox.greeted.notify_waiters());
                 return Ok(Outcome::Accepted);
             }
             Message::Bulletin(body) => {
@@ -151,13 +154,13 @@ impl Shared {
         };
 
         let accepted = self.authorize(&snapshot, from, records, quarantine)?;
-        self.write(from, accepted)
+        self.write_records(from, accepted)
     }
 
-    /// Returns the replicated records that the peer `from` is authorized to send. Each needs a role, such as owning the
-    /// VIP or running the backend. The others are held back in `quarantine`, in case the peer gains that role.
+    /// Returns the replicated records that the peer `from` is authorized to send, including earlier ones that waited in
+    /// `quarantine`. Each record needs a role, such as owning the VIP or running the backend.
     ///
-    /// As an exception, the location of a TCP connection that is too old to be verified is written here at once.
+    /// The other records go to [`Self::handle_unauthorized`], which holds them back until the peer has their role.
     fn authorize(
         &self,
         snapshot: &MapSnapshot,
@@ -166,31 +169,52 @@ impl Shared {
         quarantine: &mut Quarantine,
     ) -> Result<Vec<Record>, SysError> {
         let mut accepted = Vec::new();
-        let mut is_granted_by_role = HashMap::new();
+        // Many records need the same role, so each role is checked only once.
+        let mut checked_roles = HashMap::new();
         for record in records {
             let Some(role) = record.role() else {
                 count(&self.counters.refused, 1);
                 continue;
             };
 
-            let is_granted = *is_granted_by_role
+            let has_role = *checked_roles
                 .entry(role)
                 .or_insert_with(|| self.authority().grants(from.into(), role));
-            if is_granted {
+            if has_role {
                 // Records that waited for this role are older, so they come first.
                 accepted.extend(quarantine.release(role));
                 accepted.push(record);
-            } else if let Record::FlowLocation(location) = &record
-                && !location.flow.is_udp()
-                && self.accept_old_connection(snapshot, from, location)?
-            {
-                count(&self.counters.flow_locations, 1);
             } else {
-                count(&self.counters.refused, 1);
-                quarantine.hold(role, record);
+                self.handle_unauthorized(snapshot, from, role, record, quarantine)?;
             }
         }
         Ok(accepted)
+    }
+
+    /// Holds back a record in `quarantine`, in case its sender `from` gains the `role` that the record needs.
+    ///
+    /// As an exception, the location of a TCP connection that is too old to be verified is stored at once.
+    fn handle_unauthorized(
+        &self,
+        snapshot: &MapSnapshot,
+        from: &str,
+        role: Role,
+        record: Record,
+        quarantine: &mut Quarantine,
+    ) -> Result<(), SysError> {
+        if let Record::FlowLocation(location) = &record
+            && !location.flow.is_udp()
+        {
+            let is_stored = self.store_unverifiable_location(snapshot, from, location)?;
+            if is_stored {
+                count(&self.counters.flow_locations, 1);
+                return Ok(());
+            }
+        }
+
+        count(&self.counters.refused, 1);
+        quarantine.hold(role, record);
+        Ok(())
     }
 
     /// Stores that a connection lives on the peer `from`, although that peer is not known to serve its frontend.
@@ -198,30 +222,30 @@ impl Shared {
     ///
     /// This is only for a connection that began before this agent first saw the frontend, since its backend may have
     /// been removed before that. It never replaces a flow that is already known.
-    fn accept_old_connection(
+    fn store_unverifiable_location(
         &self,
         snapshot: &MapSnapshot,
         from: &str,
         received: &FlowLocation,
     ) -> Result<bool, SysError> {
         let age = Duration::from_secs(received.age.into());
-        let is_unverifiable = received
-            .flow
-            .port()
-            .is_some_and(|port| self.authority().is_older_than_history(&port, age));
+        let Some(frontend) = received.flow.port() else { return Ok(false) };
+        let is_unverifiable = self.authority().is_older_than_history(&frontend, age);
         if !is_unverifiable {
             return Ok(false);
         }
 
-        let Some(node) = snapshot.path_to(from, received.flow.vip.ip()) else { return Ok(false) };
+        let Some(path_to_peer) = snapshot.path_to(from, received.flow.vip.ip()) else {
+            return Ok(false);
+        };
         let Some(records) = &self.records else { return Ok(false) };
         let connection = with_start_time(received, Records::now());
 
         // A stray is an entry that forwards a connection's packets to the host on which it lives.
-        let (put, newer_flow) = records.offer_stray(&connection, node)?;
-        // If a newer flow has the same addresses and ports, the peer's is outdated, and it should know.
+        let (result, newer_flow) = records.offer_stray(&connection, path_to_peer)?;
+        // If a newer flow has the same addresses and ports, tell the peer that its own is outdated.
         self.send_corrections(from, newer_flow.into_iter().collect());
-        Ok(put == Put::Written)
+        Ok(result == Put::Written)
     }
 
     /// Stores that these UDP `sessions` live on `host`, so that their packets are forwarded there. `host` has stopped
@@ -237,7 +261,7 @@ impl Shared {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
 
         for FlowLocation { flow, .. } in sessions {
-            let Some(node) = snapshot.path_to(host, flow.vip.ip()) else { continue };
+            let Some(path_to_host) = snapshot.path_to(host, flow.vip.ip()) else { continue };
             let Some(port) = flow.port() else { continue };
 
             let is_valid =
@@ -246,8 +270,9 @@ impl Shared {
                 continue;
             }
 
-            let put = records.offer_udp_stray(flow, node)?;
-            if put == Put::Written {
+            // A stray is an entry that forwards a flow's packets to the host on which it lives.
+            let result = records.offer_udp_stray(flow, path_to_host)?;
+            if result == Put::Written {
                 count(&self.counters.flow_locations, 1);
             }
         }
@@ -256,7 +281,7 @@ impl Shared {
 
     /// Stores the authorized records of the peer `from`: its NAT flows, the flows that live on it, its session affinity
     /// entries, and the backends that it excludes.
-    fn write(&self, from: &str, records: Vec<Record>) -> Result<Outcome, SysError> {
+    fn write_records(&self, from: &str, records: Vec<Record>) -> Result<Outcome, SysError> {
         let now = Records::now();
         let mut flows_on_peer = Vec::new();
         let mut affinities = Vec::new();
@@ -268,7 +293,7 @@ impl Shared {
                 }
                 Record::Session(affinity) => {
                     if let Some(port) = affinity.flow.port() {
-                        affinities.push(affinity.session(port, now));
+                        affinities.push(affinity.to_session(port, now));
                     }
                 }
                 Record::ExcludedBackends(check_keys) => self.receive_excluded(from, check_keys),
@@ -294,39 +319,52 @@ impl Shared {
         let snapshot = self.snapshot();
 
         // UDP sessions are written one by one, and TCP connections in batches afterwards.
-        let mut connections_by_node = HashMap::<u32, Vec<Recorded>>::new();
-        for remote in flows {
-            let Some(node) = snapshot.path_to(from, remote.flow.vip.ip()) else {
+        let mut connections_by_path = HashMap::<u32, Vec<Recorded>>::new();
+        for reported in flows {
+            let Some(path) = snapshot.path_to(from, reported.flow.vip.ip()) else {
                 return Ok(Outcome::RetryLater);
             };
-            if !remote.flow.is_udp() {
-                connections_by_node.entry(node).or_default().push(remote);
-                continue;
-            }
-
-            let replaces_local_flow = self.udp_sessions().resolve_conflict(&remote, now);
-            match records.put_udp_stray(&remote.flow, node, replaces_local_flow)? {
-                Put::Written => count(&self.counters.flow_locations, 1),
-                // The table has no room for the session.
-                Put::Kept => count(&self.counters.refused, 1),
+            if reported.flow.is_udp() {
+                self.write_udp_location(records, &reported, path, now)?;
+            } else {
+                connections_by_path.entry(path).or_default().push(reported);
             }
         }
 
-        for (node, batch) in connections_by_node {
-            // Where a newer flow has the same addresses and ports, the peer's is outdated, and it should know.
-            let newer_flows = records.put_strays(&batch, node)?;
+        for (path, connections) in connections_by_path {
+            // Where a newer flow has the same addresses and ports, tell the peer that its own is outdated.
+            let newer_flows = records.put_strays(&connections, path)?;
             self.send_corrections(from, newer_flows);
-            count(&self.counters.flow_locations, batch.len());
+            count(&self.counters.flow_locations, connections.len());
         }
         Ok(Outcome::Accepted)
     }
 
-    /// Writes a replicated NAT flow, and counts it as received or refused. The VIP's owner keeps its own entry.
+    /// Stores that a UDP session lives on the peer at index `path` of the eBPF map `NODES`, so that this host forwards
+    /// its packets there. A local flow with the same addresses and ports is removed if the peer's takes precedence.
+    fn write_udp_location(
+        &self,
+        records: &Records,
+        session: &Recorded,
+        path: u32,
+        now: u32,
+    ) -> Result<(), SysError> {
+        let replaces_local_flow = self.udp_sessions().resolve_conflict(session, now);
+        match records.put_udp_stray(&session.flow, path, replaces_local_flow)? {
+            Put::Written => count(&self.counters.flow_locations, 1),
+            // The table has no room for the session.
+            Put::Kept => count(&self.counters.refused, 1),
+        }
+        Ok(())
+    }
+
+    /// Writes a NAT flow that a peer has replicated to the local NAT table, and counts it as received or refused. If
+    /// this host owns the VIP, it keeps any entry of its own for that flow.
     fn write_translation(&self, record: &NatRecord) -> Result<(), SysError> {
         let snapshot = self.snapshot();
         let mut is_written = false;
         if let Some(records) = &self.records
-            && let Some(translation) = translation(&snapshot, record)
+            && let Some(translation) = to_translation(&snapshot, record)
         {
             let keeps_local_entry = snapshot.owns(&record.flow.vip.ip());
             is_written = records.put_translation(&translation, keeps_local_entry)? == Put::Written;
@@ -339,10 +377,8 @@ impl Shared {
 
     /// Sends a peer the newer flows that reuse the 5-tuples of flows that it has reported.
     fn send_corrections(&self, host: &str, newer: Vec<Recorded>) {
-        if !newer.is_empty()
-            && let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == host)
-        {
-            outbox.queue_corrections(newer);
+        if !newer.is_empty() {
+            self.with_outbox(host, |outbox| outbox.queue_corrections(newer));
         }
     }
 }
@@ -372,30 +408,17 @@ fn with_start_time(location: &FlowLocation, now: u32) -> Recorded {
 
 /// Converts a NAT flow that the VIP's owner has replicated into an entry for the local NAT table. Returns `None` if
 /// this host could not continue the flow after a failover.
-fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
-    let port = record.flow.port()?;
-    let (vip, _, protocol) = port;
-
-    // This host can continue the flow only if its NAT source is the VIP, and not the sender's own address. The source
-    // port must also not be a frontend's port, or replies would not be recognized.
-    let nat_source = (vip, record.port, protocol);
-    let frontend = snapshot.frontends.get(&port)?;
-    let uses_node_address = frontend.from_node;
-    if uses_node_address || snapshot.frontends.contains_key(&nat_source) {
+fn to_translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
+    let frontend = record.flow.port()?;
+    if !can_continue_flow(snapshot, frontend, record) {
         return None;
     }
 
-    // A backend on this host addresses its replies to the VIP. Once this host owns the VIP, they would stay in its
-    // kernel, and never be translated. Skip the flow, so that the client gets a reset instead of a timeout.
-    let is_backend_on_this_host =
-        snapshot.uplink.is_some_and(|(_, own_mac)| own_mac == record.to_server);
-    if is_backend_on_this_host {
-        return None;
-    }
-
-    // A removed backend may still have connections.
-    let (backend, backend_link) = snapshot.backend(&port, record.server).unwrap_or_default();
+    // A removed backend may still have connections. It gets the default id, and the next hop that the peer has sent.
+    let (backend, backend_link) = snapshot.backend(&frontend, record.server).unwrap_or_default();
     let to_server = backend_link.or_else(|| link_to(record.to_server, snapshot.uplink));
+
+    let (vip, ..) = frontend;
     Some(Translation {
         flow: record.flow,
         port: record.port,
@@ -407,6 +430,28 @@ fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation
         to_client: link_to(record.to_client, snapshot.uplink_of(vip)),
         to_server,
     })
+}
+
+/// Whether this host could continue a peer's NAT flow of `frontend` after taking over the VIP.
+fn can_continue_flow(snapshot: &MapSnapshot, frontend: TransportAddr, record: &NatRecord) -> bool {
+    // The flow's NAT source must be the VIP, and not the peer's own address.
+    let Some(entry) = snapshot.frontends.get(&frontend) else { return false };
+    if entry.from_node {
+        return false;
+    }
+
+    // The NAT source port must not be a frontend's port, or the backend's replies would not be recognized.
+    let (vip, _, protocol) = frontend;
+    let nat_source = (vip, record.port, protocol);
+    if snapshot.frontends.contains_key(&nat_source) {
+        return false;
+    }
+
+    // A backend on this host addresses its replies to the VIP. Once this host owns the VIP, they would stay in its
+    // kernel, and never be translated. Without the flow, the client gets a reset instead of a timeout.
+    let is_backend_on_this_host =
+        snapshot.uplink.is_some_and(|(_, own_mac)| own_mac == record.to_server);
+    !is_backend_on_this_host
 }
 
 /// Builds the link from `uplink` to a next hop whose MAC address a peer has sent.

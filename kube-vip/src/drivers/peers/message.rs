@@ -108,7 +108,7 @@ pub(super) struct AffinityRecord {
 impl AffinityRecord {
     /// Converts a session affinity entry into its form on the wire, which has an age instead of a timestamp and no
     /// client port. `now` is in seconds of the data plane's clock.
-    pub(super) fn of(session: &Session, now: u32) -> Self {
+    pub(super) fn from_session(session: &Session, now: u32) -> Self {
         let Session { port: (vip, port, protocol), client, server, seen } = *session;
         let client = SocketAddr::new(client, 0);
         let vip = SocketAddr::new(vip, port);
@@ -117,8 +117,8 @@ impl AffinityRecord {
     }
 
     /// Converts the record to a local session.
-    pub(super) fn session(&self, port: TransportAddr, now: u32) -> Session {
-        let Self { flow, server, age } = *self;
+    pub(super) fn to_session(self, port: TransportAddr, now: u32) -> Session {
+        let Self { flow, server, age } = self;
         Session { port, client: flow.client.ip(), server, seen: now.saturating_sub(age).max(1) }
     }
 }
@@ -191,10 +191,8 @@ impl Message {
             }
             Self::Sessions(records) => {
                 bytes.push(SESSIONS);
-                for AffinityRecord { flow, server, age } in records {
-                    write_flow(&mut bytes, flow);
-                    write_endpoint(&mut bytes, *server);
-                    bytes.extend_from_slice(&age.to_be_bytes());
+                for record in records {
+                    write_affinity(&mut bytes, record);
                 }
             }
             Self::Bulletin(body) => {
@@ -215,24 +213,22 @@ impl Message {
     ///
     /// Truncated or invalid records yield [`MessageError::Records`].
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, MessageError> {
-        let mut bytes = Bytes(bytes);
-        let version = bytes.byte().ok_or(MessageError::Records)?;
+        let mut reader = Reader { unread: bytes };
+        let version = reader.byte().ok_or(MessageError::Records)?;
         if version != VERSION {
             return Err(MessageError::Version(version));
         }
 
-        let message = match bytes.byte().ok_or(MessageError::Records)? {
-            GREETING => bytes.0.is_empty().then_some(Self::Greeting),
-            TRANSLATIONS => bytes.all(read_nat_record).map(Self::Translations),
-            FLOW_LOCATIONS => bytes.all(read_location).map(Self::FlowLocations),
-            RELAYED_LOCATIONS => read_relayed(bytes),
-            ASK_WHICH_ENDED => bytes.all(read_flow).map(Self::AskWhichEnded),
-            ENDED => bytes.all(read_flow).map(Self::Ended),
-            SESSIONS => bytes.all(read_affinity).map(Self::Sessions),
-            EXCLUDED_BACKENDS => bytes
-                .all(Bytes::text)
-                .map(|texts| Self::ExcludedBackends(texts.into_iter().collect())),
-            BULLETIN => Some(Self::Bulletin(bytes.0.to_vec())),
+        let message = match reader.byte().ok_or(MessageError::Records)? {
+            GREETING => reader.unread.is_empty().then_some(Self::Greeting),
+            TRANSLATIONS => reader.read_to_end(read_nat_record).map(Self::Translations),
+            FLOW_LOCATIONS => reader.read_to_end(read_location).map(Self::FlowLocations),
+            RELAYED_LOCATIONS => read_relayed(reader),
+            ASK_WHICH_ENDED => reader.read_to_end(read_flow).map(Self::AskWhichEnded),
+            ENDED => reader.read_to_end(read_flow).map(Self::Ended),
+            SESSIONS => reader.read_to_end(read_affinity).map(Self::Sessions),
+            EXCLUDED_BACKENDS => read_excluded(reader),
+            BULLETIN => Some(Self::Bulletin(reader.unread.to_vec())),
             kind => return Err(MessageError::Kind(kind)),
         };
         message.ok_or(MessageError::Records)
@@ -247,19 +243,19 @@ impl Response {
     /// Parses a response: a version byte, an outcome byte, and the ID of the responding agent's run (its incarnation).
     /// Returns `None` for another version or invalid input.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut bytes = Bytes(bytes);
-        if bytes.byte()? != VERSION {
+        let mut reader = Reader { unread: bytes };
+        if reader.byte()? != VERSION {
             return None;
         }
 
-        let outcome = match bytes.byte()? {
+        let outcome = match reader.byte()? {
             0 => Outcome::Accepted,
             1 => Outcome::RetryLater,
             2 => Outcome::Unsupported,
             _ => return None,
         };
-        let incarnation = u64::from_be_bytes(bytes.take()?);
-        bytes.0.is_empty().then_some(Self { outcome, incarnation })
+        let incarnation = u64::from_be_bytes(reader.take()?);
+        reader.unread.is_empty().then_some(Self { outcome, incarnation })
     }
 }
 
@@ -271,6 +267,12 @@ fn write_nat_record(bytes: &mut Vec<u8>, record: &NatRecord) {
     bytes.extend_from_slice(&record.idle.to_be_bytes());
     bytes.extend_from_slice(&record.to_client.0);
     bytes.extend_from_slice(&record.to_server.0);
+}
+
+fn write_affinity(bytes: &mut Vec<u8>, record: &AffinityRecord) {
+    write_flow(bytes, &record.flow);
+    write_endpoint(bytes, record.server);
+    bytes.extend_from_slice(&record.age.to_be_bytes());
 }
 
 fn write_locations(bytes: &mut Vec<u8>, locations: &[FlowLocation]) {
@@ -309,54 +311,64 @@ fn write_endpoint(bytes: &mut Vec<u8>, endpoint: SocketAddr) {
     bytes.extend_from_slice(&endpoint.port().to_be_bytes());
 }
 
-fn read_location(bytes: &mut Bytes<'_>) -> Option<FlowLocation> {
-    Some(FlowLocation { flow: read_flow(bytes)?, age: u32::from_be_bytes(bytes.take()?) })
+fn read_location(reader: &mut Reader<'_>) -> Option<FlowLocation> {
+    Some(FlowLocation { flow: read_flow(reader)?, age: u32::from_be_bytes(reader.take()?) })
 }
 
-fn read_relayed(mut bytes: Bytes<'_>) -> Option<Message> {
-    let host = bytes.text()?;
-    Some(Message::RelayedLocations { host, sessions: bytes.all(read_location)? })
+fn read_relayed(mut reader: Reader<'_>) -> Option<Message> {
+    let host = reader.text()?;
+    Some(Message::RelayedLocations { host, sessions: reader.read_to_end(read_location)? })
 }
 
-fn read_affinity(bytes: &mut Bytes<'_>) -> Option<AffinityRecord> {
-    let flow = read_flow(bytes)?;
-    let server = bytes.endpoint(flow.vip.is_ipv4())?;
-    Some(AffinityRecord { flow, server, age: u32::from_be_bytes(bytes.take()?) })
+fn read_excluded(reader: Reader<'_>) -> Option<Message> {
+    let check_keys = reader.read_to_end(Reader::text)?;
+    Some(Message::ExcludedBackends(check_keys.into_iter().collect()))
 }
 
-fn read_nat_record(bytes: &mut Bytes<'_>) -> Option<NatRecord> {
-    let flow = read_flow(bytes)?;
+fn read_affinity(reader: &mut Reader<'_>) -> Option<AffinityRecord> {
+    let flow = read_flow(reader)?;
+    let server = reader.endpoint(flow.vip.is_ipv4())?;
+    Some(AffinityRecord { flow, server, age: u32::from_be_bytes(reader.take()?) })
+}
+
+/// Parses one replicated NAT flow, whose fields are read in their order on the wire. The backend's address has the
+/// flow's IP version.
+fn read_nat_record(reader: &mut Reader<'_>) -> Option<NatRecord> {
+    let flow = read_flow(reader)?;
     Some(NatRecord {
         flow,
-        server: bytes.endpoint(flow.vip.is_ipv4())?,
-        port: u16::from_be_bytes(bytes.take()?),
-        state: u16::from_be_bytes(bytes.take()?),
-        idle: u32::from_be_bytes(bytes.take()?),
-        to_client: Mac(bytes.take()?),
-        to_server: Mac(bytes.take()?),
+        server: reader.endpoint(flow.vip.is_ipv4())?,
+        port: u16::from_be_bytes(reader.take()?),
+        state: u16::from_be_bytes(reader.take()?),
+        idle: u32::from_be_bytes(reader.take()?),
+        to_client: Mac(reader.take()?),
+        to_server: Mac(reader.take()?),
     })
 }
 
-fn read_flow(bytes: &mut Bytes<'_>) -> Option<Flow> {
-    let is_ipv4 = match bytes.byte()? {
+/// Parses a flow's IP version, client endpoint, VIP endpoint and protocol number.
+fn read_flow(reader: &mut Reader<'_>) -> Option<Flow> {
+    let is_ipv4 = match reader.byte()? {
         4 => true,
         6 => false,
         _ => return None,
     };
     Some(Flow {
-        client: bytes.endpoint(is_ipv4)?,
-        vip: bytes.endpoint(is_ipv4)?,
-        protocol: bytes.byte()?,
+        client: reader.endpoint(is_ipv4)?,
+        vip: reader.endpoint(is_ipv4)?,
+        protocol: reader.byte()?,
     })
 }
 
 /// Cursor over the unread input.
-struct Bytes<'a>(&'a [u8]);
+struct Reader<'a> {
+    unread: &'a [u8],
+}
 
-impl Bytes<'_> {
+impl Reader<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (first, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
+        let (first, rest) = self.unread.split_first_chunk()?;
+        self.unread = rest;
         Some(*first)
     }
 
@@ -375,18 +387,18 @@ impl Bytes<'_> {
 
     fn text(&mut self) -> Option<String> {
         let length = usize::from(u16::from_be_bytes(self.take()?));
-        let (text, rest) = self.0.split_at_checked(length)?;
-        self.0 = rest;
+        let (text, rest) = self.unread.split_at_checked(length)?;
+        self.unread = rest;
         String::from_utf8(text.to_vec()).ok()
     }
 
     /// Calls `read` repeatedly until the input is used up, and collects the records. Returns `None` if one is invalid.
-    fn all<T>(mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
-        let mut all = Vec::new();
-        while !self.0.is_empty() {
-            all.push(read(&mut self)?);
+    fn read_to_end<T>(mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        let mut records = Vec::new();
+        while !self.unread.is_empty() {
+            records.push(read(&mut self)?);
         }
-        Some(all)
+        Some(records)
     }
 }
 

@@ -151,45 +151,25 @@ impl Peers {
     fn spawn(
         messenger: watch::Receiver<Option<Messenger>>,
         replication_maps: Option<ReplicationMaps>,
-        list: PeerList,
+        peer_list: PeerList,
     ) -> Self {
-        let (records, changes, sessions) = match replication_maps {
+        let (records, ring_buffers, sessions) = match replication_maps {
             Some(ReplicationMaps { records, changes, sessions }) => {
                 (Some(records), Some(changes), sessions)
             }
-            None => Default::default(),
+            None => (None, None, Sessions::default()),
         };
-        let is_inherited = records.as_ref().is_some_and(|records| records.is_inherited);
-
-        let shared = Arc::new(Shared {
-            messenger,
-            records,
-            sessions,
-            snapshot: watch::Sender::new(Arc::default()),
-            pace: watch::Sender::default(),
-            authority: Mutex::default(),
-            quarantines: Mutex::default(),
-            outboxes: Mutex::default(),
-            incarnation: RandomState::new().build_hasher().finish(),
-            location_scan_needed: Notify::new(),
-            udp_sessions: Mutex::new(UdpSessions::new(is_inherited)),
-            silent_hosts: watch::Sender::default(),
-            counters: Counters::default(),
-            caught_up: CaughtUp::new(),
-            unready: Mutex::default(),
-            owner_readiness: watch::Sender::default(),
-            received_broadcasts: broadcast::Sender::new(bulletin::QUEUE_LEN),
-        });
+        let shared = Arc::new(Shared::new(messenger, records, sessions));
 
         let mut tasks = JoinSet::new();
-        if let Some(changes) = changes {
-            tasks.spawn(ring_buffer::run(Arc::clone(&shared), changes));
+        if let Some(ring_buffers) = ring_buffers {
+            tasks.spawn(ring_buffer::run(Arc::clone(&shared), ring_buffers));
             tasks.spawn(ring_buffer::watch_overflows(Arc::clone(&shared)));
             tasks.spawn(strays::run(Arc::clone(&shared)));
             tasks.spawn(stray_audit::run(Arc::clone(&shared)));
             tasks.spawn(inbox::recheck_quarantines(Arc::clone(&shared)));
         }
-        tasks.spawn(manage_senders(Arc::clone(&shared), list));
+        tasks.spawn(manage_senders(Arc::clone(&shared), peer_list));
         Self { shared, discovery: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
     }
 
@@ -249,11 +229,13 @@ impl Peers {
         }
     }
 
-    /// Sets the peers that have stopped answering. Of those that keep their connections, this host tells the other
-    /// peers where the UDP sessions live, since they cannot do so themselves. A change triggers a scan of the flows.
+    /// Sets the peers that have stopped answering.
+    ///
+    /// Some of them may still have their connections, but cannot tell other hosts where their UDP sessions live. This
+    /// host does that for them, so a change of that set triggers a scan of the flows.
     pub(crate) fn set_silent_hosts(&self, hosts: &SilentHosts) {
-        let keeping = hosts.iter().filter(|(_, host)| host.keeps_connections());
-        let names: BTreeSet<Symbol> = keeping.map(|(name, _)| name.into()).collect();
+        let with_connections = hosts.iter().filter(|(_, host)| host.keeps_connections());
+        let names: BTreeSet<Symbol> = with_connections.map(|(name, _)| name.into()).collect();
 
         if *self.shared.silent_hosts.borrow() != names {
             self.shared.silent_hosts.send_replace(names);
@@ -315,20 +297,55 @@ impl Peers {
 
     /// Waits up to `within` until all earlier NAT flow changes are replicated.
     pub async fn flush(&self, within: Duration) {
+        const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+
         let deadline = Instant::now() + within;
-        // Let the latest ring buffer events reach the outboxes.
+        // Give the latest changes time to get from the eBPF ring buffers into each peer's queue (outbox).
         sleep(2 * ring_buffer::BATCH_WINDOW).await;
+
         while Instant::now() < deadline {
             if self.shared.outboxes().values().all(|(_, outbox)| outbox.is_settled()) {
                 return;
             }
-            sleep(Duration::from_millis(2)).await;
+            sleep(CHECK_INTERVAL).await;
         }
         tracing::warn!("timed out replicating NAT flows; some connections may break on failover");
     }
 }
 
 impl Shared {
+    /// Creates the replication state of an agent that has just started. `records` gives access to the flows in the eBPF
+    /// maps, and is `None` without eBPF.
+    fn new(
+        messenger: watch::Receiver<Option<Messenger>>,
+        records: Option<Records>,
+        sessions: Sessions,
+    ) -> Self {
+        let has_flows_of_earlier_agent =
+            records.as_ref().is_some_and(|records| records.is_inherited);
+        let random_id = RandomState::new().build_hasher().finish();
+
+        Self {
+            messenger,
+            records,
+            sessions,
+            snapshot: watch::Sender::new(Arc::default()),
+            pace: watch::Sender::default(),
+            authority: Mutex::default(),
+            quarantines: Mutex::default(),
+            outboxes: Mutex::default(),
+            incarnation: random_id,
+            location_scan_needed: Notify::new(),
+            udp_sessions: Mutex::new(UdpSessions::new(has_flows_of_earlier_agent)),
+            silent_hosts: watch::Sender::default(),
+            counters: Counters::default(),
+            caught_up: CaughtUp::new(),
+            unready: Mutex::default(),
+            owner_readiness: watch::Sender::default(),
+            received_broadcasts: broadcast::Sender::new(bulletin::QUEUE_LEN),
+        }
+    }
+
     fn snapshot(&self) -> Arc<MapSnapshot> {
         Arc::clone(&self.snapshot.borrow())
     }
@@ -366,43 +383,68 @@ impl Shared {
             work(outbox);
         }
     }
+
+    /// Calls `work` with the queue of messages to `peer`, unless that peer is unknown.
+    fn with_outbox(&self, peer: &str, work: impl FnOnce(&Outbox)) {
+        if let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == peer) {
+            work(outbox);
+        }
+    }
 }
 
-/// Keeps one sender task running per peer.
-async fn manage_senders(shared: Arc<Shared>, list: PeerList) {
-    let mut messenger_updates = shared.messenger.clone();
-    let mut senders = JoinSet::new();
-    let mut running = BTreeMap::<NodeId, AbortHandle>::new();
+/// The tasks that send queued records to the peers, one for each peer.
+#[derive(Default)]
+struct SenderTasks {
+    tasks: JoinSet<()>,
+    by_peer: BTreeMap<NodeId, AbortHandle>,
+}
 
-    loop {
-        let hosts = shared.messenger().map(|messenger| messenger.hosts()).unwrap_or_default();
-
-        // Stop the senders of peers that have left.
-        for (_, sender) in running.extract_if(.., |node, _| !hosts.contains_key(node)) {
-            sender.abort();
+impl SenderTasks {
+    /// Stops the tasks of the peers that are not among `peers` any more, and drops their queues (outboxes).
+    fn stop_departed(&mut self, shared: &Shared, peers: &BTreeMap<NodeId, String>) {
+        for (_, task) in self.by_peer.extract_if(.., |node, _| !peers.contains_key(node)) {
+            task.abort();
         }
         // Reap the tasks that have ended.
-        while senders.try_join_next().is_some() {}
-        shared.outboxes().retain(|node, _| hosts.contains_key(node));
+        while self.tasks.try_join_next().is_some() {}
 
-        // Start senders for new peers, with staggered delays.
+        shared.outboxes().retain(|node, _| peers.contains_key(node));
+    }
+
+    /// Creates a queue (outbox) and a sending task for each of `peers` that has none. Their start is staggered, so that
+    /// they do not all connect at once.
+    fn start_missing(&mut self, shared: &Arc<Shared>, peers: BTreeMap<NodeId, String>) {
         let mut started = 0;
-        for (node, name) in hosts {
-            if running.contains_key(&node) {
+        for (node, name) in peers {
+            if self.by_peer.contains_key(&node) {
                 continue;
             }
 
             let outbox = Arc::new(Outbox::default());
             shared.outboxes().insert(node, (name, Arc::clone(&outbox)));
+
             started += 1;
-            let sender = sender::run(Arc::clone(&shared), node, outbox, Pace::stagger(started));
-            running.insert(node, senders.spawn(sender));
+            let delay = Pace::stagger(started);
+            let task = self.tasks.spawn(sender::run(Arc::clone(shared), node, outbox, delay));
+            self.by_peer.insert(node, task);
         }
+    }
+}
+
+/// Keeps one sender task running per peer. `peer_list` says whether the list of peers must be polled for changes.
+async fn manage_senders(shared: Arc<Shared>, peer_list: PeerList) {
+    let mut messenger_updates = shared.messenger.clone();
+    let mut senders = SenderTasks::default();
+
+    loop {
+        let peers = shared.messenger().map(|messenger| messenger.hosts()).unwrap_or_default();
+        senders.stop_departed(&shared, &peers);
+        senders.start_missing(&shared, peers);
 
         // A large cluster checks its list of peers less often. In a small one, the extra pause is zero.
         let extra_pause = LARGE_CLUSTER_PAUSE_FACTOR * shared.pace.borrow().pause();
         beat::sleep(POLL_INTERVAL + extra_pause).await;
-        if list == PeerList::Signalled {
+        if peer_list == PeerList::Signalled {
             // Wait for discovery to signal a change. This fails once discovery has ended, but the loop must go on,
             // because returning would abort the senders while they still have flows to send.
             let _ = messenger_updates.changed().await;

@@ -17,15 +17,16 @@ const MAX_QUEUED_CHANGES: usize = 1 << 16;
 /// The records waiting to be sent to one peer.
 #[derive(Default)]
 pub(super) struct Outbox {
-    inner: Mutex<Inner>,
-    pub(super) work: Notify,
+    state: Mutex<State>,
+    /// Wakes the sending task when something has been queued.
+    pub(super) work_queued: Notify,
     /// The peer has sent a greeting, as a new agent does.
     pub(super) greeted: Notify,
 }
 
 #[derive(Default)]
-struct Inner {
-    changes: HashSet<Key>,
+struct State {
+    nat_changes: HashSet<Key>,
     /// When the oldest queued change was noticed.
     oldest_change: Option<Instant>,
     /// When the oldest change of the in-flight message was noticed.
@@ -80,7 +81,7 @@ pub struct Progress {
 /// The next batch to send.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    Changes(Vec<Key>),
+    NatChanges(Vec<Key>),
     FlowLocations(Vec<Recorded>),
     RelayedLocations(Symbol, Vec<Recorded>),
     AskWhichEnded(Vec<Flow>),
@@ -90,30 +91,52 @@ pub(super) enum Next {
     NatScan(NatScan),
 }
 
-/// Removes up to `most` items from the end of `queue`. Frees the queue's memory with its last batch.
-fn take_last<T>(queue: &mut Vec<T>, most: usize) -> Vec<T> {
-    if queue.len() <= most {
+/// Removes up to `limit` items from the end of `queue`. Frees the queue's memory with its last batch.
+fn take_last<T>(queue: &mut Vec<T>, limit: usize) -> Vec<T> {
+    if queue.len() <= limit {
         return std::mem::take(queue);
     }
-    queue.split_off(queue.len() - most)
+    queue.split_off(queue.len() - limit)
 }
 
-impl Inner {
+impl State {
     fn has_relayed_reports(&self) -> bool {
         self.relayed_locations.values().any(|reports| !reports.is_empty())
     }
 
-    /// Dequeues up to `most` changed NAT flows for the next message.
+    /// Discards all records that wait to be sent to the peer, and the times from which their lag is measured.
+    fn clear_queues(&mut self) {
+        self.nat_changes.clear();
+        self.connection_locations.clear();
+        self.udp_locations = UdpReports::default();
+        self.relayed_locations.clear();
+        self.flows_to_ask_about = Vec::new();
+        self.ended = Vec::new();
+        self.affinities.clear();
+        self.excluded_backends = None;
+
+        self.oldest_change = None;
+        self.oldest_in_flight = None;
+    }
+
+    /// Dequeues up to `limit` UDP sessions of one silent host, which this host reports in its place.
+    fn take_relayed_locations(&mut self, limit: usize) -> Option<Next> {
+        let (host, reports) =
+            self.relayed_locations.iter_mut().find(|(_, reports)| !reports.is_empty())?;
+        Some(Next::RelayedLocations(*host, reports.take(limit)))
+    }
+
+    /// Dequeues up to `limit` changed NAT flows for the next message.
     ///
     /// The time of the oldest change moves to `oldest_in_flight`, to measure the replication lag once the peer answers.
-    fn take_changes(&mut self, most: usize) -> Vec<Key> {
-        let keys: Vec<_> = self.changes.iter().take(most).copied().collect();
+    fn take_nat_changes(&mut self, limit: usize) -> Vec<Key> {
+        let keys: Vec<_> = self.nat_changes.iter().take(limit).copied().collect();
         for key in &keys {
-            self.changes.remove(key);
+            self.nat_changes.remove(key);
         }
 
         self.oldest_in_flight = self.oldest_change;
-        if self.changes.is_empty() {
+        if self.nat_changes.is_empty() {
             self.oldest_change = None;
         }
         keys
@@ -121,29 +144,30 @@ impl Inner {
 }
 
 impl Outbox {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues changed NAT flows.
-    pub(super) fn changed(&self, keys: &[Key], noticed: Instant) {
-        let mut inner = self.lock();
+    /// Queues changed NAT flows for the peer, unless it is unreachable. `noticed` is when this agent learned of the
+    /// change, from which the replication lag is measured.
+    pub(super) fn queue_nat_changes(&self, keys: &[Key], noticed: Instant) {
+        let mut state = self.lock();
         // An unreachable peer gets a full sync when it returns.
-        if !inner.is_reachable {
+        if !state.is_reachable {
             return;
         }
 
-        if inner.changes.len() + keys.len() > MAX_QUEUED_CHANGES {
+        if state.nat_changes.len() + keys.len() > MAX_QUEUED_CHANGES {
             // A full sync replaces a queue that would overflow.
-            inner.changes.clear();
-            inner.pending_scan = Some(NatScan::All);
+            state.nat_changes.clear();
+            state.pending_scan = Some(NatScan::All);
         } else {
-            inner.changes.extend(keys);
+            state.nat_changes.extend(keys);
         }
-        inner.oldest_change.get_or_insert(noticed);
+        state.oldest_change.get_or_insert(noticed);
 
-        drop(inner);
-        self.work.notify_one();
+        drop(state);
+        self.work_queued.notify_one();
     }
 
     /// Replaces the queue of connections to report to the peer: those that live on this host, although the balancing
@@ -152,31 +176,31 @@ impl Outbox {
         let has_work = !records.is_empty();
         self.lock().connection_locations = records;
         if has_work {
-            self.work.notify_one();
+            self.work_queued.notify_one();
         }
     }
 
     /// Sets the UDP sessions of which the peer should know that they live on this host. Those that it has not been told
     /// of lately are queued.
     pub(super) fn set_udp_locations(&self, sessions: Vec<Recorded>, now: u32) {
-        let mut inner = self.lock();
-        inner.udp_locations.set(sessions, now);
-        if !inner.udp_locations.is_empty() {
-            self.work.notify_one();
+        let mut state = self.lock();
+        state.udp_locations.set(sessions, now);
+        if !state.udp_locations.is_empty() {
+            self.work_queued.notify_one();
         }
     }
 
     /// Sets the UDP sessions to report to the peer on behalf of hosts that have stopped answering. `by_host` has each
     /// such host's sessions.
     pub(super) fn set_relayed_locations(&self, by_host: BTreeMap<Symbol, Vec<Recorded>>, now: u32) {
-        let mut inner = self.lock();
-        inner.relayed_locations.retain(|host, _| by_host.contains_key(host));
+        let mut state = self.lock();
+        state.relayed_locations.retain(|host, _| by_host.contains_key(host));
         for (host, sessions) in by_host {
-            inner.relayed_locations.entry(host).or_default().set(sessions, now);
+            state.relayed_locations.entry(host).or_default().set(sessions, now);
         }
 
-        if inner.has_relayed_reports() {
-            self.work.notify_one();
+        if state.has_relayed_reports() {
+            self.work_queued.notify_one();
         }
     }
 
@@ -185,7 +209,7 @@ impl Outbox {
     pub(super) fn ask_which_ended(&self, flows: Vec<Flow>) {
         if !flows.is_empty() {
             self.lock().flows_to_ask_about = flows;
-            self.work.notify_one();
+            self.work_queued.notify_one();
         }
     }
 
@@ -193,40 +217,40 @@ impl Outbox {
     ///
     /// They are dropped if the queue is full, since the peer repeats its question periodically.
     pub(super) fn report_ended(&self, flows: Vec<Flow>) {
-        let mut inner = self.lock();
-        if !flows.is_empty() && inner.ended.len() < MAX_QUEUED_CHANGES {
-            inner.ended.extend(flows);
-            self.work.notify_one();
+        let mut state = self.lock();
+        if !flows.is_empty() && state.ended.len() < MAX_QUEUED_CHANGES {
+            state.ended.extend(flows);
+            self.work_queued.notify_one();
         }
     }
 
     /// Queues flows for which the peer has outdated records.
     pub(super) fn queue_corrections(&self, records: Vec<Recorded>) {
         self.lock().connection_locations.extend(records);
-        self.work.notify_one();
+        self.work_queued.notify_one();
     }
 
     /// Queues session affinity entries, unless the peer is unreachable or its version does not support them.
     pub(super) fn queue_affinities(&self, sessions: &[Session]) {
-        let mut inner = self.lock();
-        if inner.is_reachable && !inner.is_affinity_unsupported {
-            inner.affinities.extend(sessions);
-            drop(inner);
-            self.work.notify_one();
+        let mut state = self.lock();
+        if state.is_reachable && !state.is_affinity_unsupported {
+            state.affinities.extend(sessions);
+            drop(state);
+            self.work_queued.notify_one();
         }
     }
 
     /// Stops sending session affinity entries, which the peer does not support.
     pub(super) fn disable_sessions(&self) {
-        let mut inner = self.lock();
-        inner.affinities.clear();
-        inner.is_affinity_unsupported = true;
+        let mut state = self.lock();
+        state.affinities.clear();
+        state.is_affinity_unsupported = true;
     }
 
     /// Queues the list of backends that this host excludes as the owner.
     pub(super) fn report_excluded(&self, excluded_backends: BTreeSet<String>) {
         self.lock().excluded_backends = Some(excluded_backends);
-        self.work.notify_one();
+        self.work_queued.notify_one();
     }
 
     /// Schedules a full sync of NAT flows.
@@ -238,57 +262,57 @@ impl Outbox {
     ///
     /// It merges with a scan that is already pending: `All` wins over `Since`, and otherwise the later `Since`.
     pub(super) fn schedule_nat_scan(&self, scan: NatScan) {
-        let mut inner = self.lock();
-        inner.pending_scan = inner.pending_scan.max(Some(scan));
-        drop(inner);
-        self.work.notify_one();
+        let mut state = self.lock();
+        state.pending_scan = state.pending_scan.max(Some(scan));
+        drop(state);
+        self.work_queued.notify_one();
     }
 
-    /// Dequeues the next batch of up to `most` records, from the most urgent queue that has any.
+    /// Dequeues the next batch of up to `limit` records, from the most urgent queue that has any.
     ///
     /// Changed NAT flows come first, because a failover breaks those that the peer has not received yet. The queues
     /// that only help to remove outdated entries come last.
-    pub(super) fn next(&self, most: usize) -> Option<Next> {
-        let mut inner = self.lock();
-        if !inner.changes.is_empty() {
-            return Some(Next::Changes(inner.take_changes(most)));
+    pub(super) fn next(&self, limit: usize) -> Option<Next> {
+        let mut state = self.lock();
+        if !state.nat_changes.is_empty() {
+            return Some(Next::NatChanges(state.take_nat_changes(limit)));
         }
 
-        if let Some(excluded_backends) = inner.excluded_backends.take() {
+        if let Some(excluded_backends) = state.excluded_backends.take() {
             return Some(Next::ExcludedBackends(excluded_backends));
         }
-        if !inner.connection_locations.is_empty() {
-            return Some(Next::FlowLocations(take_last(&mut inner.connection_locations, most)));
+        if !state.connection_locations.is_empty() {
+            return Some(Next::FlowLocations(take_last(&mut state.connection_locations, limit)));
         }
-        if let Some((host, reports)) =
-            inner.relayed_locations.iter_mut().find(|(_, reports)| !reports.is_empty())
-        {
-            return Some(Next::RelayedLocations(*host, reports.take(most)));
+        if let Some(batch) = state.take_relayed_locations(limit) {
+            return Some(batch);
         }
-        if !inner.affinities.is_empty() {
-            return Some(Next::Sessions(take_last(&mut inner.affinities, most)));
+        if !state.affinities.is_empty() {
+            return Some(Next::Sessions(take_last(&mut state.affinities, limit)));
         }
-        if !inner.udp_locations.is_empty() {
-            return Some(Next::FlowLocations(inner.udp_locations.take(most)));
+        if !state.udp_locations.is_empty() {
+            return Some(Next::FlowLocations(state.udp_locations.take(limit)));
         }
 
-        if !inner.is_scanning
-            && let Some(scan) = inner.pending_scan.take()
+        // Only one scan of the NAT table runs at a time.
+        if !state.is_scanning
+            && let Some(scan) = state.pending_scan.take()
         {
-            inner.is_scanning = true;
+            state.is_scanning = true;
             return Some(Next::NatScan(scan));
         }
 
-        if !inner.ended.is_empty() {
-            return Some(Next::Ended(take_last(&mut inner.ended, most)));
+        if !state.ended.is_empty() {
+            return Some(Next::Ended(take_last(&mut state.ended, limit)));
         }
-        if !inner.flows_to_ask_about.is_empty() {
-            return Some(Next::AskWhichEnded(take_last(&mut inner.flows_to_ask_about, most)));
+        if !state.flows_to_ask_about.is_empty() {
+            return Some(Next::AskWhichEnded(take_last(&mut state.flows_to_ask_about, limit)));
         }
         None
     }
 
-    /// Records that the peer has accepted a message with this many NAT flows and flow locations.
+    /// Records that the peer has accepted a message with this many NAT flows and flow locations, which also shows that
+    /// it is reachable.
     ///
     /// Returns true if the peer's `incarnation` ID is new, which means that it has restarted or wants everything again.
     pub(super) fn record_accepted(
@@ -297,22 +321,22 @@ impl Outbox {
         nat_flows: usize,
         locations: usize,
     ) -> bool {
-        let mut inner = self.lock();
-        inner.nat_flows_sent += nat_flows as u64;
-        inner.locations_sent += locations as u64;
-        if let Some(since) = inner.oldest_in_flight.take() {
-            inner.lag = since.elapsed();
+        let mut state = self.lock();
+        state.nat_flows_sent += nat_flows as u64;
+        state.locations_sent += locations as u64;
+        if let Some(oldest_change_in_message) = state.oldest_in_flight.take() {
+            state.lag = oldest_change_in_message.elapsed();
         }
-        inner.is_reachable = true;
+        state.is_reachable = true;
 
-        let has_restarted = inner.incarnation != Some(incarnation);
-        inner.incarnation = Some(incarnation);
+        let has_restarted = state.incarnation != Some(incarnation);
+        state.incarnation = Some(incarnation);
         if has_restarted {
             // The new agent may be of a version that supports session affinity.
-            inner.is_affinity_unsupported = false;
+            state.is_affinity_unsupported = false;
             // Forget which UDP sessions were sent, so that they are all sent again.
-            inner.udp_locations = UdpReports::default();
-            inner.relayed_locations.clear();
+            state.udp_locations = UdpReports::default();
+            state.relayed_locations.clear();
         }
         has_restarted
     }
@@ -322,34 +346,25 @@ impl Outbox {
         self.lock().is_scanning = false;
     }
 
-    /// Marks the peer as unreachable: clears the queue and schedules a full sync.
+    /// Marks the peer as unreachable. Discards everything that is queued for it, forgets what is known about its agent,
+    /// and schedules a scan of all NAT flows for when it answers again.
     pub(super) fn mark_unreachable(&self) {
-        let mut inner = self.lock();
+        let mut state = self.lock();
+        state.clear_queues();
+        state.pending_scan = Some(NatScan::All);
+        state.is_scanning = false;
 
-        inner.changes.clear();
-        inner.connection_locations.clear();
-        inner.udp_locations = UdpReports::default();
-        inner.relayed_locations.clear();
-        inner.flows_to_ask_about = Vec::new();
-        inner.ended = Vec::new();
-        inner.affinities.clear();
-        inner.is_affinity_unsupported = false;
-        inner.excluded_backends = None;
-        inner.oldest_change = None;
-        inner.oldest_in_flight = None;
-
-        inner.pending_scan = Some(NatScan::All);
-        inner.is_scanning = false;
-        inner.is_reachable = false;
-        inner.incarnation = None;
+        state.is_reachable = false;
+        state.incarnation = None;
+        state.is_affinity_unsupported = false;
     }
 
     /// Whether any report is queued that tells the peer on which host a connection or UDP session lives.
     pub(super) fn has_flow_locations(&self) -> bool {
-        let inner = self.lock();
-        !inner.connection_locations.is_empty()
-            || !inner.udp_locations.is_empty()
-            || inner.has_relayed_reports()
+        let state = self.lock();
+        !state.connection_locations.is_empty()
+            || !state.udp_locations.is_empty()
+            || state.has_relayed_reports()
     }
 
     /// Whether the host has answered the last message.
@@ -359,26 +374,26 @@ impl Outbox {
 
     /// Whether the peer has all NAT flows, or is unreachable.
     pub(super) fn is_settled(&self) -> bool {
-        let inner = self.lock();
-        let has_changes = !inner.changes.is_empty() || inner.oldest_in_flight.is_some();
-        let is_scanning = inner.pending_scan.is_some() || inner.is_scanning;
-        !inner.is_reachable || (!has_changes && !is_scanning)
+        let state = self.lock();
+        let has_changes = !state.nat_changes.is_empty() || state.oldest_in_flight.is_some();
+        let is_scanning = state.pending_scan.is_some() || state.is_scanning;
+        !state.is_reachable || (!has_changes && !is_scanning)
     }
 
     /// How far replication to this peer has come, for status reports.
     pub(super) fn progress(&self) -> Progress {
-        let inner = self.lock();
-        let oldest_pending_age = inner
-            .oldest_in_flight
-            .or(inner.oldest_change)
-            .map_or(Duration::ZERO, |since| since.elapsed());
+        let state = self.lock();
+        // A change is pending until the peer accepts it, whether it has been sent or is still queued.
+        let oldest_pending = state.oldest_in_flight.or(state.oldest_change);
+        let oldest_pending_age = oldest_pending.map_or(Duration::ZERO, |since| since.elapsed());
+
         Progress {
-            reached: inner.is_reachable,
-            translations: inner.nat_flows_sent,
-            strays: inner.locations_sent,
-            behind: inner.changes.len() as u64,
-            sweeping: inner.is_scanning || inner.pending_scan.is_some(),
-            lag: inner.lag.max(oldest_pending_age),
+            reached: state.is_reachable,
+            translations: state.nat_flows_sent,
+            strays: state.locations_sent,
+            behind: state.nat_changes.len() as u64,
+            sweeping: state.is_scanning || state.pending_scan.is_some(),
+            lag: state.lag.max(oldest_pending_age),
         }
     }
 }
@@ -410,8 +425,8 @@ mod tests {
         let outbox = reached();
         outbox.set_connection_locations(vec![flow(1), flow(2), flow(3)]);
         outbox.schedule_full_nat_sync();
-        outbox.changed(&[key(1), key(2), key(1)], Instant::now());
-        let Some(Next::Changes(keys)) = outbox.next(10) else { panic!("no changes") };
+        outbox.queue_nat_changes(&[key(1), key(2), key(1)], Instant::now());
+        let Some(Next::NatChanges(keys)) = outbox.next(10) else { panic!("no changes") };
         assert_eq!(keys.len(), 2);
         assert_eq!(outbox.next(2), Some(Next::FlowLocations(vec![flow(2), flow(3)])));
         assert_eq!(outbox.next(2), Some(Next::FlowLocations(vec![flow(1)])));
@@ -426,7 +441,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lag_is_that_of_the_oldest_change() {
         let outbox = reached();
-        outbox.changed(&[key(1), key(2)], Instant::now());
+        outbox.queue_nat_changes(&[key(1), key(2)], Instant::now());
         tokio::time::advance(Duration::from_millis(5)).await;
         outbox.next(1);
         assert!(!outbox.is_settled());
@@ -448,17 +463,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_lost_or_lagging_peer_gets_a_full_sync() {
         let outbox = reached();
-        outbox.changed(&[key(1)], Instant::now());
+        outbox.queue_nat_changes(&[key(1)], Instant::now());
         outbox.mark_unreachable();
         assert!(outbox.is_settled(), "nothing helps a host that is gone");
-        outbox.changed(&[key(2)], Instant::now());
+        outbox.queue_nat_changes(&[key(2)], Instant::now());
         assert_eq!(outbox.next(9), Some(Next::NatScan(NatScan::All)));
         assert_eq!(outbox.next(9), None);
         assert!(outbox.record_accepted(1, 0, 0), "perhaps another agent");
         outbox.finish_nat_scan();
         let many: Vec<_> = (0..=u16::MAX).map(key).collect();
-        outbox.changed(&many, Instant::now());
-        outbox.changed(&[Key::V6(Default::default())], Instant::now());
+        outbox.queue_nat_changes(&many, Instant::now());
+        outbox.queue_nat_changes(&[Key::V6(Default::default())], Instant::now());
         assert_eq!(outbox.next(9), Some(Next::NatScan(NatScan::All)));
     }
 }

@@ -54,9 +54,10 @@ impl Record {
 #[derive(Default)]
 pub(super) struct Quarantine {
     queues: HashMap<Role, Queue>,
-    records: usize,
+    /// The number of records in all queues.
+    record_count: usize,
     /// Records were dropped because the limit on roles was reached.
-    overflowed: bool,
+    has_too_many_roles: bool,
     /// The next response must request a full resync.
     needs_resync: bool,
     resyncs: u64,
@@ -74,33 +75,37 @@ impl Quarantine {
     /// If the quarantine is full, the record is dropped. The loss is noted, so that the peer can be asked to resend.
     pub(super) fn hold(&mut self, role: Role, record: Record) {
         if self.queues.len() >= MAX_ROLES && !self.queues.contains_key(&role) {
-            self.overflowed = true;
+            self.has_too_many_roles = true;
             return;
         }
 
         let queue = self.queues.entry(role).or_default();
         // A list of excluded backends is large and supersedes the previous one.
         if matches!(record, Record::ExcludedBackends(_)) {
-            self.records -= std::mem::take(&mut queue.records).len();
+            let superseded = std::mem::take(&mut queue.records);
+            self.record_count -= superseded.len();
         }
 
-        if self.records < MAX_RECORDS {
+        if self.record_count < MAX_RECORDS {
             queue.records.push_back((Instant::now(), record));
-            self.records += 1;
+            self.record_count += 1;
         } else {
             queue.has_dropped = true;
         }
     }
 
-    /// Drops the records that have waited too long.
+    /// Drops the held-back records that have waited too long for their sender to be authorized. The loss is noted, so
+    /// that the peer can be asked to resend.
     pub(super) fn expire(&mut self) {
         let now = Instant::now();
         for queue in self.queues.values_mut() {
-            let expired = queue.records.partition_point(|(arrived, _)| now - *arrived >= EXPIRY);
-            if expired > 0 {
-                queue.records = queue.records.split_off(expired);
+            // The records are in arrival order, so the expired ones are at the front.
+            let expired_count =
+                queue.records.partition_point(|(arrived, _)| now - *arrived >= EXPIRY);
+            if expired_count > 0 {
+                queue.records = queue.records.split_off(expired_count);
                 queue.has_dropped = true;
-                self.records -= expired;
+                self.record_count -= expired_count;
             }
         }
     }
@@ -111,7 +116,7 @@ impl Quarantine {
         let Some(Queue { records, has_dropped }) = self.queues.remove(&role) else {
             return Vec::new();
         };
-        self.records -= records.len();
+        self.record_count -= records.len();
         self.needs_resync |= has_dropped;
         records.into_iter().map(|(arrived, record)| record.aged(arrived.elapsed())).collect()
     }
@@ -122,14 +127,19 @@ impl Quarantine {
         self.expire();
 
         // Records were dropped because there were too many roles. Make room, and have the peer resend everything.
-        if std::mem::take(&mut self.overflowed) {
+        if self.has_too_many_roles {
+            self.has_too_many_roles = false;
             self.queues.retain(|_, queue| !queue.records.is_empty());
             self.needs_resync = true;
         }
 
-        let granted: Vec<_> =
+        let granted_roles: Vec<_> =
             self.queues.keys().copied().filter(|role| is_granted(*role)).collect();
-        granted.into_iter().flat_map(|role| self.release(role)).collect()
+        let mut released = Vec::new();
+        for role in granted_roles {
+            released.extend(self.release(role));
+        }
+        released
     }
 
     /// Schedules a full resync from the peer.

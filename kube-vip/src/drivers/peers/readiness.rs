@@ -14,7 +14,7 @@ use crate::view::{VipRole, VipRoles};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnerReadiness {
     /// Name of the reporting host.
-    by: String,
+    reporter: String,
     /// Health check keys, as in [`Check::question`](crate::view::Check::question).
     unready: BTreeSet<String>,
 }
@@ -36,27 +36,28 @@ impl OwnerReadiness {
 
     fn is_owned_by_reporter(&self, role: &VipRole) -> bool {
         match role {
-            VipRole::Follower { owner } => owner.as_deref() == Some(&self.by),
+            VipRole::Follower { owner } => owner.as_deref() == Some(&self.reporter),
             VipRole::Owner { .. } => false,
         }
     }
 }
 
 impl Shared {
-    /// Sends peers the backends that this host excludes; `None` if it does not own the VIPs.
+    /// Sends peers the backends that this host excludes as `unready`, if that list has changed. It is `None` if this
+    /// host does not own the VIPs, and nothing is sent then.
     pub(super) fn report_excluded(&self, unready: Option<BTreeSet<String>>) {
         // A list that exceeds one message is not sent, and peers must rely on their own checks.
-        let unready = unready.filter(|unready| {
-            Message::ExcludedBackends(unready.clone()).encode().len() <= MAX_APP_MESSAGE
-        });
+        let unready = unready.filter(fits_in_one_message);
 
-        let mut reported = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
-        if *reported != unready {
-            if let Some(unready) = &unready {
-                self.for_each_outbox(|outbox| outbox.report_excluded(unready.clone()));
-            }
-            *reported = unready;
+        let mut last_reported = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
+        if *last_reported == unready {
+            return;
         }
+
+        if let Some(unready) = &unready {
+            self.for_each_outbox(|outbox| outbox.report_excluded(unready.clone()));
+        }
+        *last_reported = unready;
     }
 
     /// The current list of excluded backends, for a newly connected peer.
@@ -65,14 +66,18 @@ impl Shared {
     }
 
     /// Stores the list of excluded backends received from a peer.
-    pub(super) fn receive_excluded(&self, by: &str, unready: BTreeSet<String>) {
-        let owner_readiness = OwnerReadiness { by: by.to_owned(), unready };
+    pub(super) fn receive_excluded(&self, reporter: &str, unready: BTreeSet<String>) {
+        let owner_readiness = OwnerReadiness { reporter: reporter.to_owned(), unready };
         self.owner_readiness.send_if_modified(|old| {
             let changed = *old != owner_readiness;
             *old = owner_readiness;
             changed
         });
     }
+}
+
+fn fits_in_one_message(unready: &BTreeSet<String>) -> bool {
+    Message::ExcludedBackends(unready.clone()).encode().len() <= MAX_APP_MESSAGE
 }
 
 #[cfg(test)]
@@ -82,7 +87,7 @@ mod tests {
     #[test]
     fn only_followers_use_readiness_and_only_from_the_owner() {
         let owner_readiness = OwnerReadiness {
-            by: "n2".to_owned(),
+            reporter: "n2".to_owned(),
             unready: ["tcp://10.0.0.1:80".to_owned()].into(),
         };
         let under =

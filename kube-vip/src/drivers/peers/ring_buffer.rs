@@ -39,6 +39,7 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
 
     while let Ok(mut ready) = ring.readable_mut().await {
         let noticed = Instant::now();
+        // Wait for further changes of the same flows, which can then be sent together.
         sleep(BATCH_WINDOW).await;
 
         let mut keys = Vec::new();
@@ -47,12 +48,24 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
         }
         ready.clear_ready();
 
-        // `follow_up` records the session affinity events and returns true for them. They are replicated separately.
-        keys.retain(|key| !shared.sessions.follow_up(key));
-        shared.broadcast_sessions();
-        if !keys.is_empty() {
-            shared.for_each_outbox(|outbox| outbox.changed(&keys, noticed));
-        }
+        queue_changes(&shared, keys, noticed);
+    }
+}
+
+/// Queues the flows that the eBPF programs have reported as changed for all peers. `noticed` is when this agent learned
+/// of the first change.
+///
+/// A key names either a connection to a local backend, which updates a session affinity entry, or else a NAT flow.
+fn queue_changes(shared: &Shared, mut keys: Vec<Key>, noticed: Instant) {
+    keys.retain(|key| {
+        let has_recorded_affinity = shared.sessions.follow_up(key);
+        !has_recorded_affinity
+    });
+    shared.broadcast_sessions();
+
+    // The remaining keys are those of NAT flows.
+    if !keys.is_empty() {
+        shared.for_each_outbox(|outbox| outbox.queue_nat_changes(&keys, noticed));
     }
 }
 
@@ -60,12 +73,12 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
 /// Whenever it changes, all NAT flows are sent to all peers again.
 pub(super) async fn watch_overflows(shared: Arc<Shared>) {
     let Some(records) = &shared.records else { return };
-    let mut last_dropped = records.untold();
+    let mut last_lost_changes = records.untold();
     loop {
         beat::sleep(OVERFLOW_CHECK_INTERVAL).await;
-        let dropped = records.untold();
-        if dropped != last_dropped {
-            last_dropped = dropped;
+        let lost_changes = records.untold();
+        if lost_changes != last_lost_changes {
+            last_lost_changes = lost_changes;
             shared.for_each_outbox(Outbox::schedule_full_nat_sync);
         }
     }

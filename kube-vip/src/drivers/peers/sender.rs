@@ -20,8 +20,8 @@ use crate::plan::Pace;
 use crate::view::Mac;
 
 /// Rate limits as time per record: 20,000 NAT flows or 100,000 flow locations per second.
-const EACH_TRANSLATION: Duration = Duration::from_micros(50);
-const EACH_LOCATION: Duration = Duration::from_micros(10);
+const TIME_PER_TRANSLATION: Duration = Duration::from_micros(50);
+const TIME_PER_LOCATION: Duration = Duration::from_micros(10);
 
 /// Keepalive interval, which detects the restart of an idle peer. In a large cluster only entry hosts send them, so
 /// that the other connections close.
@@ -69,52 +69,40 @@ impl RecordCounts {
 
     /// How long the rate limits make the next message wait.
     fn rate_limit_delay(self) -> Duration {
-        EACH_TRANSLATION * self.translations as u32 + EACH_LOCATION * self.locations as u32
+        TIME_PER_TRANSLATION * self.translations as u32 + TIME_PER_LOCATION * self.locations as u32
     }
 }
 
-/// Replicates to the peer `node` until the task is aborted. Without urgent records it starts after `delay`.
+/// Sends the records in `outbox` to the peer `node`, one message at a time, until the task is aborted. It first waits
+/// for `delay`, unless there is urgent work.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, delay: Duration) {
-    let pace = shared.pace.subscribe();
-    let mut sender = PeerSender {
-        shared,
-        node,
-        outbox,
-        pace,
-        running_scan: None,
-        last_scan_at: 0,
-        keepalives_in_a_row: 0,
-        earliest_send: Instant::now(),
-    };
+    let mut sender = PeerSender::new(shared, node, outbox);
     sender.wait_before_connect(delay).await;
 
     let mut refresh_at = Instant::now() + REFRESH_INTERVAL;
-    // Greet first. The response has an ID of the peer's agent, from which a restart of it can be detected.
-    let mut message = Some(Message::Greeting);
     let mut backoff = Backoff::default();
+    // Greet first. The response has an ID of the peer's agent, from which a restart of it can be detected.
+    let mut next_message = Some(Message::Greeting);
 
     loop {
-        if let Some(message) = message.take()
-            && let Err(pause) = sender.send_message(message).await
+        if let Some(message) = next_message.take()
+            && let Err(retry_delay) = sender.send_message(message).await
         {
-            sender.back_off(pause, &mut backoff).await;
+            sender.back_off(retry_delay, &mut backoff).await;
         }
+
         // Only greetings are sent until the peer accepts one.
         if !sender.outbox.is_reachable() {
-            message = Some(Message::Greeting);
+            next_message = Some(Message::Greeting);
             continue;
         }
-
         backoff = Backoff::default();
-        // A VIP's owner periodically resends the NAT flows in use, so that the peer's copies do not expire.
+
         if Instant::now() >= refresh_at {
             refresh_at = Instant::now() + REFRESH_INTERVAL;
-            if sender.shared.snapshot().owns_any() {
-                sender.outbox.schedule_nat_scan(NatScan::Since(sender.last_scan_at));
-            }
+            sender.schedule_nat_refresh();
         }
-
-        message = sender.next_message().await;
+        next_message = sender.next_message().await;
     }
 }
 
@@ -157,6 +145,28 @@ struct PeerSender {
 }
 
 impl PeerSender {
+    fn new(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>) -> Self {
+        let pace = shared.pace.subscribe();
+        Self {
+            shared,
+            node,
+            outbox,
+            pace,
+            running_scan: None,
+            last_scan_at: 0,
+            keepalives_in_a_row: 0,
+            earliest_send: Instant::now(),
+        }
+    }
+
+    /// If this host owns a VIP, schedules a resend of the NAT flows that were used since the last scan, so that the
+    /// peer's copies do not expire.
+    fn schedule_nat_refresh(&self) {
+        if self.shared.snapshot().owns_any() {
+            self.outbox.schedule_nat_scan(NatScan::Since(self.last_scan_at));
+        }
+    }
+
     /// Handles a failed send: discards the queued work, and waits until the next attempt to reach the peer is due. The
     /// peer gets a full sync when it answers again.
     async fn back_off(&mut self, pause: Duration, backoff: &mut Backoff) {
@@ -165,7 +175,8 @@ impl PeerSender {
         self.outbox.mark_unreachable();
         sleep(pause).await;
 
-        // A large cluster adds a delay, which urgent work may cut short. It grows unless clients send to this host.
+        // In a large cluster, `pace` has peers contacted less often. That adds a delay, which urgent work may cut
+        // short. The delay grows with each failure, unless clients send to this host.
         let pace = self.pace.borrow_and_update().clone();
         let needs_peers_promptly = pace.is_attentive();
         let extra_delay = backoff.next_delay(pace.usual_factor(), needs_peers_promptly);
@@ -177,7 +188,7 @@ impl PeerSender {
         let Some(next) = self.outbox.next(MAX_BATCH) else { return self.wait_for_work().await };
 
         let message = match next {
-            Next::Changes(keys) => self.read_changed_flows(keys).await,
+            Next::NatChanges(keys) => self.read_changed_flows(keys).await,
             Next::FlowLocations(records) => Message::FlowLocations(with_ages(&records)),
             Next::RelayedLocations(host, udp_sessions) => Message::RelayedLocations {
                 host: host.to_string(),
@@ -187,7 +198,8 @@ impl PeerSender {
             Next::Ended(flows) => Message::Ended(flows),
             Next::Sessions(sessions) => {
                 let now = Records::now();
-                let records = sessions.iter().map(|session| AffinityRecord::of(session, now));
+                let records =
+                    sessions.iter().map(|session| AffinityRecord::from_session(session, now));
                 Message::Sessions(records.collect())
             }
             Next::ExcludedBackends(check_keys) => Message::ExcludedBackends(check_keys),
@@ -209,7 +221,7 @@ impl PeerSender {
         let was_attentive = self.pace.borrow().is_attentive();
         while !self.outbox.has_flow_locations() && Instant::now() < deadline {
             tokio::select! {
-                _ = timeout_at(deadline, self.outbox.work.notified()) => {}
+                _ = timeout_at(deadline, self.outbox.work_queued.notified()) => {}
                 Ok(_) = self.pace.wait_for(Pace::is_attentive), if !was_attentive => return,
             }
         }
@@ -243,28 +255,14 @@ impl PeerSender {
     /// Returns `None` if the outbox has new work or the keepalive settings (`pace`) have changed, so that the caller
     /// should look again.
     async fn wait_for_work(&mut self) -> Option<Message> {
-        let keepalive = {
-            let pace = self.pace.borrow_and_update();
-            // In a large cluster, only the hosts that clients send to keep their connections alive, and less often.
-            let sends_keepalives = pace.is_attentive();
-            let interval = KEEPALIVE_INTERVAL * pace.entry_factor();
-            // During a scan, the peer would take a keepalive for the scan's end.
-            let is_needed = self.running_scan.is_none() && sends_keepalives;
-            let is_idle = self.keepalives_in_a_row >= IDLE_AFTER;
-            is_needed.then(|| keepalive_due(&self.outbox, interval, is_idle))
-        };
+        let interval = self.read_keepalive_interval();
+        let is_idle = self.keepalives_in_a_row >= IDLE_AFTER;
+        let keepalive = interval.map(|interval| keepalive_due(&self.outbox, interval, is_idle));
 
-        let running_scan = &mut self.running_scan;
-        let next_batch = async {
-            match running_scan {
-                Some(batches) => batches.recv().await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             biased;
-            () = self.outbox.work.notified() => None,
-            batch = next_batch => {
+            () = self.outbox.work_queued.notified() => None,
+            batch = next_scan_batch(&mut self.running_scan) => {
                 if let Some(batch) = batch {
                     return Some(Message::Translations(batch));
                 }
@@ -278,7 +276,22 @@ impl PeerSender {
         }
     }
 
-    /// Sends a message once the rate limit allows it, and handles the answer. On failure, returns how long to wait
+    /// Returns the interval between keepalives, or `None` if none should be sent now. Marks the current settings
+    /// (`pace`) as seen, so that the caller can wait for their next change.
+    fn read_keepalive_interval(&mut self) -> Option<Duration> {
+        let pace = self.pace.borrow_and_update();
+
+        // The peer would take a keepalive for the end of a running NAT table scan.
+        if self.running_scan.is_some() {
+            return None;
+        }
+
+        // In a large cluster, only the hosts that clients send to keep their connections alive, and less often.
+        let sends_keepalives = pace.is_attentive();
+        sends_keepalives.then(|| KEEPALIVE_INTERVAL * pace.entry_factor())
+    }
+
+    /// Sends a message once the rate limit allows it, and handles the response. On failure, returns how long to wait
     /// before starting over with a full sync.
     async fn send_message(&mut self, message: Message) -> Result<(), Duration> {
         // A long run of keepalives shows that the connection is idle.
@@ -292,43 +305,49 @@ impl PeerSender {
         self.earliest_send = Instant::now() + counts.rate_limit_delay();
 
         let messenger = self.shared.messenger().ok_or(RETRY_DELAY)?;
-        let answer = messenger.send(self.node, message.encode(), RPC_TIMEOUT).await;
-        let answer = answer.map_err(|error| {
-            // `hosts` returns a copy of the names, from which this takes the peer's.
-            let peer = messenger.hosts().remove(&self.node);
-            tracing::debug!(peer, %error, "failed to send a replication message");
-            RETRY_DELAY
-        })?;
-
-        self.handle_answer(&message, &answer, counts)
+        match messenger.send(self.node, message.encode(), RPC_TIMEOUT).await {
+            Ok(response) => self.handle_response(&message, &response, counts),
+            Err(error) => {
+                // `hosts` returns a copy of the names, from which this takes the peer's.
+                let peer = messenger.hosts().remove(&self.node);
+                tracing::debug!(peer, %error, "failed to send a replication message");
+                Err(RETRY_DELAY)
+            }
+        }
     }
 
-    /// Acts on the peer's answer to `message`. An error holds the delay before a full resync.
-    fn handle_answer(
+    /// Acts on the peer's `response` to `message`, which had `counts` records. An error holds the delay before
+    /// replication starts over with a full sync.
+    fn handle_response(
         &self,
         message: &Message,
-        answer: &[u8],
+        response: &[u8],
         counts: RecordCounts,
     ) -> Result<(), Duration> {
-        match Response::decode(answer) {
-            Some(Response { outcome: Outcome::Accepted, incarnation }) => {
-                let is_new_agent =
-                    self.outbox.record_accepted(incarnation, counts.translations, counts.locations);
-                if is_new_agent {
+        // The peer may run an incompatible version, for example during a rolling upgrade.
+        let response = Response::decode(response).ok_or(INCOMPATIBLE_RETRY_DELAY)?;
+
+        match response.outcome {
+            Outcome::Accepted => {
+                let needs_full_sync = self.outbox.record_accepted(
+                    response.incarnation,
+                    counts.translations,
+                    counts.locations,
+                );
+                if needs_full_sync {
                     self.queue_full_sync();
                 }
                 Ok(())
             }
-            Some(Response { outcome: Outcome::Unsupported, .. })
-                if matches!(message, Message::Sessions(_)) =>
-            {
+            Outcome::RetryLater => Err(RETRY_DELAY),
+
+            // Replication can go on with an older peer that lacks session affinity or an optional kind of message.
+            Outcome::Unsupported if matches!(message, Message::Sessions(_)) => {
                 self.outbox.disable_sessions();
                 Ok(())
             }
-            Some(Response { outcome: Outcome::Unsupported, .. }) if message.is_optional() => Ok(()),
-            Some(Response { outcome: Outcome::RetryLater, .. }) => Err(RETRY_DELAY),
-            // The peer runs an incompatible version, possibly during a rolling upgrade.
-            _ => Err(INCOMPATIBLE_RETRY_DELAY),
+            Outcome::Unsupported if message.is_optional() => Ok(()),
+            Outcome::Unsupported => Err(INCOMPATIBLE_RETRY_DELAY),
         }
     }
 
@@ -341,6 +360,17 @@ impl PeerSender {
         if let Some(excluded) = self.shared.excluded_backends() {
             self.outbox.report_excluded(excluded);
         }
+    }
+}
+
+/// Waits for the next batch of flows from a running NAT table scan, and returns `None` at its end. Without a scan, it
+/// waits for ever.
+async fn next_scan_batch(
+    running_scan: &mut Option<mpsc::Receiver<Vec<NatRecord>>>,
+) -> Option<Vec<NatRecord>> {
+    match running_scan {
+        Some(batches) => batches.recv().await,
+        None => std::future::pending().await,
     }
 }
 
@@ -371,17 +401,17 @@ fn read_translations(shared: &Shared, keys: &[Key]) -> Vec<NatRecord> {
     let snapshot = shared.snapshot();
     let Some(records) = &shared.records else { return Vec::new() };
 
-    let mut movable = Vec::new();
+    let mut nat_records = Vec::new();
     for key in keys {
         match records.translation(key) {
-            Ok(Some(known)) if can_move(&known, &snapshot) => {
-                movable.push(to_nat_record(&snapshot, &known));
+            Ok(Some(translation)) if can_peer_take_over(&translation, &snapshot) => {
+                nat_records.push(to_nat_record(&snapshot, &translation));
             }
             Ok(_) => {}
             Err(error) => tracing::warn!("failed to read a NAT flow for replication: {error:#}"),
         }
     }
-    movable
+    nat_records
 }
 
 /// Scans the NAT table, and sends the flows to replicate to `batches`, until that is closed. Does nothing unless this
@@ -394,10 +424,21 @@ fn scan_translations(shared: &Shared, scan: NatScan, batches: &mpsc::Sender<Vec<
     }
 
     let result = records.translations(|scanned| {
-        let selected = scanned.iter().filter(|known| should_replicate(known, scan, &snapshot));
-        let selected: Vec<_> = selected.map(|known| to_nat_record(&snapshot, known)).collect();
-        // Returning false, once the receiver is gone, stops the scan.
-        selected.chunks(MAX_BATCH).all(|chunk| batches.blocking_send(chunk.to_vec()).is_ok())
+        let mut selected = Vec::new();
+        for translation in &scanned {
+            if should_replicate(translation, scan, &snapshot) {
+                selected.push(to_nat_record(&snapshot, translation));
+            }
+        }
+
+        // The scan goes on only while this closure returns true.
+        for batch in selected.chunks(MAX_BATCH) {
+            let is_receiver_gone = batches.blocking_send(batch.to_vec()).is_err();
+            if is_receiver_gone {
+                return false;
+            }
+        }
+        true
     });
     if let Err(error) = result {
         tracing::warn!("failed to scan the NAT table; flow replication is incomplete: {error:#}");
@@ -416,41 +457,46 @@ fn with_ages(records: &[Recorded]) -> Vec<FlowLocation> {
 }
 
 /// Whether a peer could take over the flow. It cannot if the NAT source is this host's own address.
-fn can_move(known: &Translation, snapshot: &MapSnapshot) -> bool {
-    let frontend = known.flow.port().and_then(|port| snapshot.frontends.get(&port));
+fn can_peer_take_over(translation: &Translation, snapshot: &MapSnapshot) -> bool {
+    let frontend = translation.flow.port().and_then(|port| snapshot.frontends.get(&port));
     frontend.is_none_or(|frontend| !frontend.from_node)
 }
 
 /// Whether a NAT flow should be sent to peers: this host owns its VIP, `scan` covers the time of its last use, a peer
 /// could take it over, and it has not timed out.
-fn should_replicate(known: &Translation, scan: NatScan, snapshot: &MapSnapshot) -> bool {
-    let is_owned = snapshot.owns(&known.flow.vip.ip());
+fn should_replicate(translation: &Translation, scan: NatScan, snapshot: &MapSnapshot) -> bool {
+    let is_owned = snapshot.owns(&translation.flow.vip.ip());
     let is_selected = match scan {
         NatScan::All => true,
-        // This is `seen >= second` on a clock that wraps around.
-        NatScan::Since(second) => known.seen.wrapping_sub(second) < u32::MAX / 2,
+        NatScan::Since(second) => is_at_or_after(translation.seen, second),
     };
-    if !is_owned || !is_selected || !can_move(known, snapshot) {
+    if !is_owned || !is_selected || !can_peer_take_over(translation, snapshot) {
         return false;
     }
 
-    let is_tcp = known.flow.protocol == TCP;
-    !nat::is_idle(known.seen, Records::now(), known.state, is_tcp)
+    let is_tcp = translation.flow.protocol == TCP;
+    !nat::is_idle(translation.seen, Records::now(), translation.state, is_tcp)
+}
+
+/// Whether `time >= reference` on a clock that wraps around.
+fn is_at_or_after(time: u32, reference: u32) -> bool {
+    time.wrapping_sub(reference) < u32::MAX / 2
 }
 
 /// IP protocol number (RFC 9293).
 const TCP: u8 = 6;
 
-/// Converts a local NAT entry to a host-independent record.
-fn to_nat_record(snapshot: &MapSnapshot, known: &Translation) -> NatRecord {
+/// Converts an entry of the local NAT table to the record that peers get. It has an idle time instead of a timestamp,
+/// and MAC addresses instead of interfaces, so that it means the same on every host.
+fn to_nat_record(snapshot: &MapSnapshot, translation: &Translation) -> NatRecord {
     NatRecord {
-        flow: known.flow,
-        port: known.port,
-        server: known.server,
-        state: known.state,
-        idle: Records::now().saturating_sub(known.seen),
-        to_client: next_hop(known.to_client, snapshot.uplink_of(known.flow.vip.ip())),
-        to_server: next_hop(known.to_server, snapshot.uplink),
+        flow: translation.flow,
+        port: translation.port,
+        server: translation.server,
+        state: translation.state,
+        idle: Records::now().saturating_sub(translation.seen),
+        to_client: next_hop(translation.to_client, snapshot.uplink_of(translation.flow.vip.ip())),
+        to_server: next_hop(translation.to_server, snapshot.uplink),
     }
 }
 
@@ -459,14 +505,13 @@ fn to_nat_record(snapshot: &MapSnapshot, known: &Translation) -> NatRecord {
 /// Peers share only the uplink's network. For a next hop elsewhere this returns all zeros, and they use their own
 /// route.
 fn next_hop(link: Option<Link>, uplink: Option<Uplink>) -> Mac {
-    match (link, uplink) {
-        (Some(Link { interface, there: next_hop_mac, .. }), Some((uplink_index, _)))
-            if interface == uplink_index =>
-        {
-            next_hop_mac
-        }
-        _ => Mac::default(),
+    if let Some(Link { interface, there: next_hop_mac, .. }) = link
+        && let Some((uplink_index, _)) = uplink
+        && interface == uplink_index
+    {
+        return next_hop_mac;
     }
+    Mac::default()
 }
 
 #[cfg(test)]

@@ -43,25 +43,27 @@ pub(super) async fn run(shared: Arc<Shared>) {
 fn ask_which_ended(shared: &Shared) -> Result<(), SysError> {
     let Some(records) = &shared.records else { return Ok(()) };
 
-    // The map of reported flows ("strays") names each flow's host by an index into `NODES`.
-    let mut by_index = HashMap::<u32, Vec<Flow>>::new();
-    records.strays(|flow, node| {
+    // The map of reported flows ("strays") names each flow's host by a path, which is an index into the map `NODES`.
+    let mut flows_by_path = HashMap::<u32, Vec<Flow>>::new();
+    records.strays(|flow, path| {
         if !flow.is_udp() {
-            by_index.entry(node).or_default().push(flow);
+            flows_by_path.entry(path).or_default().push(flow);
         }
     })?;
-    if by_index.is_empty() {
+    if flows_by_path.is_empty() {
         return Ok(());
     }
 
-    // A host has one index for each path to it, so merge those.
-    let mut by_host = HashMap::<Symbol, Vec<Flow>>::new();
-    for (node, host) in shared.snapshot().all_names() {
-        let flows = by_index.remove(&node.into()).unwrap_or_default();
-        by_host.entry(host).or_default().extend(flows);
+    // Several paths can lead to the same peer.
+    let mut flows_by_peer = HashMap::<Symbol, Vec<Flow>>::new();
+    for (path, peer) in shared.snapshot().all_names() {
+        let flows = flows_by_path.remove(&path.into()).unwrap_or_default();
+        flows_by_peer.entry(peer).or_default().extend(flows);
     }
-    for (name, outbox) in shared.outboxes().values() {
-        outbox.ask_which_ended(by_host.remove(&Symbol::from(name)).unwrap_or_default());
+
+    for (peer, outbox) in shared.outboxes().values() {
+        let flows = flows_by_peer.remove(&Symbol::from(peer)).unwrap_or_default();
+        outbox.ask_which_ended(flows);
     }
     Ok(())
 }
@@ -75,6 +77,7 @@ impl Shared {
         flows: &[Flow],
     ) -> Result<Outcome, SysError> {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
+        // While some flows are still only in the previous agent's maps, an open connection could seem to have ended.
         if records.is_migrating()? {
             return Ok(Outcome::Accepted);
         }
@@ -82,18 +85,16 @@ impl Shared {
         let paths_to_peer = path_indexes(&self.snapshot(), peer);
         let mut ended = Vec::new();
         for flow in flows {
-            // This host may have reported a connection that lives on a third host, to correct an outdated report of the
-            // peer. It cannot tell whether that one has ended. `stray_node` is the host to which a flow is forwarded.
-            let is_on_third_host =
-                records.stray_node(flow)?.is_some_and(|index| !paths_to_peer.contains(&index));
+            // This host cannot tell whether a connection that it forwards to a third host has ended. It may have
+            // reported one to correct an outdated report of the peer.
+            let forwarded_to = records.stray_node(flow)?;
+            let is_on_third_host = forwarded_to.is_some_and(|path| !paths_to_peer.contains(&path));
             if !is_on_third_host && !records.may_be_open(flow)? {
                 ended.push(*flow);
             }
         }
 
-        if let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == peer) {
-            outbox.report_ended(ended);
-        }
+        self.with_outbox(peer, |outbox| outbox.report_ended(ended));
         Ok(Outcome::Accepted)
     }
 
@@ -105,8 +106,9 @@ impl Shared {
 
         let paths_to_peer = path_indexes(&self.snapshot(), peer);
         for flow in flows {
-            let points_to_peer =
-                records.stray_node(flow)?.is_some_and(|index| paths_to_peer.contains(&index));
+            // A stray is an entry that forwards a flow's packets to the host on which it lives.
+            let forwarded_to = records.stray_node(flow)?;
+            let points_to_peer = forwarded_to.is_some_and(|path| paths_to_peer.contains(&path));
             if points_to_peer {
                 records.remove_stray(flow)?;
             }

@@ -1,7 +1,7 @@
 //! Finds stray flows, local connections whose table slot now maps to another host, and reports them to that host.
 //! [UDP sessions](super::udp_sessions) are reported before their slot moves, and relayed while their host is silent.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,6 +59,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 
     loop {
         let next_scan_at = rescan_at.min(udp_scan_at);
+        // Wait for a signal that the tables have changed, or for the next scan that is due anyway.
         let has_changed =
             timeout_at(next_scan_at, shared.location_scan_needed.notified()).await.is_ok();
 
@@ -66,7 +67,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let is_rescan_due = began >= rescan_at;
         let is_full = has_changed || is_rescan_due;
         if is_full {
-            rescan_at = began + if has_changed { RESCAN_DELAY } else { NOT_DUE };
+            let rescan_delay = if has_changed { RESCAN_DELAY } else { NOT_DUE };
+            rescan_at = began + rescan_delay;
             has_udp = has_udp_frontend(&shared.snapshot());
         }
 
@@ -74,14 +76,20 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let cpu_time =
             spawn_blocking(move || timed_scan(&scanner, is_full)).await.unwrap_or_default();
 
-        // Expensive scans run less often. The next one is aligned with the agent's other periodic work.
-        let interval = if has_udp { UDP_SCAN_INTERVAL } else { NOT_DUE };
-        udp_scan_at = beat::after(began, interval.max(cpu_time * UDP_SCAN_DELAY_FACTOR));
+        udp_scan_at = next_udp_scan(began, cpu_time, has_udp);
         // The pause limits the CPU time of scans while the tables keep changing.
         if is_full {
             sleep(MIN_SCAN_DELAY.max(cpu_time * SCAN_DELAY_FACTOR)).await;
         }
     }
+}
+
+/// When the next periodic scan of UDP sessions is due, after a scan that `began` then and took `cpu_time`.
+///
+/// Expensive scans run less often. The time is aligned with the agent's other periodic work, to save wakeups.
+fn next_udp_scan(began: Instant, cpu_time: Duration, has_udp_frontend: bool) -> Instant {
+    let min_interval = if has_udp_frontend { UDP_SCAN_INTERVAL } else { NOT_DUE };
+    beat::after(began, min_interval.max(cpu_time * UDP_SCAN_DELAY_FACTOR))
 }
 
 fn has_udp_frontend(snapshot: &MapSnapshot) -> bool {
@@ -110,6 +118,7 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     let snapshot = shared.snapshot();
     let mut lookup = HostLookup::new(&snapshot);
 
+    // Group the TCP connections by the peers to tell, and set the UDP flows aside.
     let mut connections_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
     let mut udp_flows = Vec::new();
     records.open_flows(|record, is_proxied| {
@@ -122,6 +131,7 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
         }
     })?;
 
+    // Match the UDP flows with the sessions of the last scan, and group those by the peers to tell as well.
     let now = Records::now();
     let local_sessions = shared.udp_sessions().update(&udp_flows, now);
     let mut sessions_by_host = group_sessions(shared, &mut lookup, local_sessions);
@@ -146,10 +156,10 @@ fn group_sessions(
     lookup: &mut HostLookup<'_>,
     sessions: Vec<Recorded>,
 ) -> HashMap<Symbol, Vec<Recorded>> {
-    let peers = shared.outboxes().len();
+    let peer_count = shared.outboxes().len();
     // Tell every peer of every session, unless that would take too many connections or reports.
     let tells_all_peers =
-        peers <= MAX_PEERS_TO_TELL && peers * sessions.len() <= MAX_REPORTS_TO_ALL;
+        peer_count <= MAX_PEERS_TO_TELL && peer_count * sessions.len() <= MAX_REPORTS_TO_ALL;
     let fallback_peers = fallback_peers(shared);
 
     let mut sessions_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
@@ -179,35 +189,58 @@ fn relay_for_silent_hosts(
     records: &Records,
     lookup: &mut HostLookup<'_>,
 ) -> Result<(), SysError> {
-    const UNKNOWN_START: u32 = 0;
-
     let silent_hosts = shared.silent_hosts.borrow().clone();
-    // For each peer to tell, the sessions by the silent host on which they live.
-    let mut by_peer = HashMap::<Symbol, BTreeMap<Symbol, Vec<Recorded>>>::new();
-
-    if !silent_hosts.is_empty() {
-        // Visit the flows that peers have reported as their own.
-        records.strays(|flow, node| {
-            let Some(session_host) = lookup.name(node) else { return };
-            if !flow.is_udp() || !silent_hosts.contains(&session_host) {
-                return;
-            }
-
-            for receiver in lookup.present_and_failover_receivers(&flow) {
-                if !silent_hosts.contains(&receiver) {
-                    let sessions =
-                        by_peer.entry(receiver).or_default().entry(session_host).or_default();
-                    sessions.push(Recorded { flow, since: UNKNOWN_START });
-                }
-            }
-        })?;
-    }
+    let mut sessions_by_peer = sessions_to_relay(records, lookup, &silent_hosts)?;
 
     let now = Records::now();
-    for (name, outbox) in shared.outboxes().values() {
-        outbox.set_relayed_locations(by_peer.remove(&Symbol::from(name)).unwrap_or_default(), now);
+    for (peer, outbox) in shared.outboxes().values() {
+        let sessions = sessions_by_peer.remove(&Symbol::from(peer)).unwrap_or_default();
+        outbox.set_relayed_locations(sessions, now);
     }
     Ok(())
+}
+
+/// UDP sessions, by the host on which they live.
+type SessionsByHost = BTreeMap<Symbol, Vec<Recorded>>;
+
+/// Finds the UDP sessions that `silent_hosts`, which have stopped answering, had reported to this host. Returns them
+/// for each answering peer that receives their packets, or would if this host failed.
+fn sessions_to_relay(
+    records: &Records,
+    lookup: &mut HostLookup<'_>,
+    silent_hosts: &BTreeSet<Symbol>,
+) -> Result<HashMap<Symbol, SessionsByHost>, SysError> {
+    const UNKNOWN_START: u32 = 0;
+
+    let mut sessions_by_peer = HashMap::<Symbol, SessionsByHost>::new();
+    if silent_hosts.is_empty() {
+        return Ok(sessions_by_peer);
+    }
+
+    // Strays are the flows that peers have reported as their own.
+    records.strays(|flow, node| {
+        let Some(session_host) = lookup.name(node) else { return };
+        if !flow.is_udp() || !silent_hosts.contains(&session_host) {
+            return;
+        }
+
+        let session = Recorded { flow, since: UNKNOWN_START };
+        for peer in lookup.current_and_failover_receivers(&flow) {
+            if !silent_hosts.contains(&peer) {
+                let sessions_by_host = sessions_by_peer.entry(peer).or_default();
+                sessions_by_host.entry(session_host).or_default().push(session);
+            }
+        }
+    })?;
+    Ok(sessions_by_peer)
+}
+
+/// Where a frontend's balancing table sends a flow.
+struct Selection {
+    /// An index into the eBPF map `NODES`.
+    node: u16,
+    /// The VIP is routed, so that its packets may arrive at any host.
+    is_routed: bool,
 }
 
 /// Maps flows to the hosts that the current tables select.
@@ -230,20 +263,26 @@ impl<'a> HostLookup<'a> {
         }
     }
 
+    fn all_peers(&self) -> impl Iterator<Item = Symbol> {
+        self.snapshot.nodes.keys().map(Symbol::from)
+    }
+
     /// The peer at an index of `NODES`.
     fn name(&self, node: u32) -> Option<Symbol> {
         self.names.get(&node.try_into().ok()?).copied()
     }
 
     /// The peers at which a flow's packets end up under the current tables.
-    fn present_receivers(&mut self, flow: &Flow) -> Vec<Symbol> {
-        let Some((node, is_routed)) = self.selected_node(flow) else { return Vec::new() };
+    fn current_receivers(&mut self, flow: &Flow) -> Vec<Symbol> {
+        let Some(Selection { node, is_routed }) = self.selected_node(flow) else {
+            return Vec::new();
+        };
         match self.names.get(&node) {
             Some(peer) => vec![*peer],
             None if node == THIS_NODE => Vec::new(),
             // The table selects no host with an agent, so the packets stay where they enter the cluster. For a routed
             // VIP that can be any host, and otherwise it is the VIP's owner.
-            None if is_routed => self.snapshot.nodes.keys().map(Symbol::from).collect(),
+            None if is_routed => self.all_peers().collect(),
             None => self.snapshot.owner(&flow.vip.ip()).into_iter().collect(),
         }
     }
@@ -252,7 +291,7 @@ impl<'a> HostLookup<'a> {
     /// to forward them here. `is_proxied` means that the service proxy (kube-proxy) handles the connection.
     fn peers_to_tell_of_connection(&mut self, flow: &Flow, is_proxied: bool) -> Vec<Symbol> {
         if is_proxied {
-            return self.present_receivers(flow);
+            return self.current_receivers(flow);
         }
 
         // Routers may send a routed VIP's packets to any host. Once the port is left to the service proxies, each host
@@ -261,31 +300,32 @@ impl<'a> HostLookup<'a> {
         let is_served_by_every_proxy =
             entry.is_some_and(|entry| entry.frontend.delegated.is_some() && entry.frontend.routed);
 
-        // Any peer can become the owner while this host is silent. One that has rebooted has no slot history either.
+        // If the packets stay on the VIP's owner, any peer may get them: it can become the owner while this host is
+        // unable to report, and after a reboot it does not know where the flow used to go. Large clusters skip this.
         let concerns_future_owners =
             self.snapshot.nodes.len() <= MAX_PEERS_TO_TELL && self.stays_where_it_arrives(flow);
 
         if is_served_by_every_proxy || concerns_future_owners {
-            return self.snapshot.nodes.keys().map(Symbol::from).collect();
+            return self.all_peers().collect();
         }
-        self.present_receivers(flow)
+        self.current_receivers(flow)
     }
 
     /// Whether the table selects no host with an agent for a flow, as when its port has no backends.
     fn stays_where_it_arrives(&mut self, flow: &Flow) -> bool {
-        let Some((node, _)) = self.selected_node(flow) else { return false };
+        let Some(Selection { node, .. }) = self.selected_node(flow) else { return false };
         node != THIS_NODE && !self.names.contains_key(&node)
     }
 
     /// The peers that receive a flow's packets now, or would if this host failed.
     ///
     /// There are none if the port is left to the service proxy of the VIP's owner, since no table then applies.
-    fn present_and_failover_receivers(&mut self, flow: &Flow) -> Vec<Symbol> {
+    fn current_and_failover_receivers(&mut self, flow: &Flow) -> Vec<Symbol> {
         if self.is_served_by_owners_proxy(flow) {
             return Vec::new();
         }
 
-        let mut hosts = self.present_receivers(flow);
+        let mut hosts = self.current_receivers(flow);
         hosts.extend(self.failover_receiver(flow));
         // The VIP's owner is always included, because it keeps any packet for which the table selects no other agent.
         hosts.extend(self.snapshot.owner(&flow.vip.ip()));
@@ -305,24 +345,26 @@ impl<'a> HostLookup<'a> {
         tells_all_peers: bool,
         fallback_peers: &[Symbol],
     ) -> Vec<Symbol> {
-        let Some((_, is_routed)) = self.selected_node(flow) else { return Vec::new() };
+        let Some(Selection { is_routed, .. }) = self.selected_node(flow) else { return Vec::new() };
 
         // Tell only the VIP's present owner. A future owner can serve the client with its own service proxy, whereas a
         // report would make it forward the packets to this host, which may be dead by then.
         if self.is_served_by_owners_proxy(flow) {
-            return self.present_receivers(flow);
+            return self.current_receivers(flow);
         }
 
-        let mut hosts = self.present_and_failover_receivers(flow);
+        let mut hosts = self.current_and_failover_receivers(flow);
         if hosts.is_empty() {
             hosts.extend_from_slice(fallback_peers);
         }
+
         if tells_all_peers {
-            hosts.extend(self.snapshot.nodes.keys().map(Symbol::from));
+            hosts.extend(self.all_peers());
         } else if is_routed {
             // The packets of a routed VIP may enter at any host.
-            hosts.extend(self.snapshot.nodes.keys().take(MAX_ENTRY_HOSTS).map(Symbol::from));
+            hosts.extend(self.all_peers().take(MAX_ENTRY_HOSTS));
         }
+
         hosts.sort_unstable();
         hosts.dedup();
         hosts
@@ -350,22 +392,22 @@ impl<'a> HostLookup<'a> {
         self.names.get(node).copied()
     }
 
-    /// Looks up a flow in its frontend's balancing table. Returns the selected host, as an index into the eBPF map
-    /// `NODES`, and whether the VIP is routed, so that its packets may arrive at any host.
-    fn selected_node(&mut self, flow: &Flow) -> Option<(u16, bool)> {
+    /// Looks up the host that a frontend's balancing table selects for a flow. Returns `None` if the frontend or the
+    /// flow's slot is unknown.
+    fn selected_node(&mut self, flow: &Flow) -> Option<Selection> {
         let port = flow.port()?;
         let entry = self.snapshot.frontends.get(&port)?;
         let is_routed = entry.frontend.routed;
 
-        // The table would select this host's own service proxy here, but the packets really stay on the VIP's owner.
-        // Return the index of no host, which also means that packets stay where they arrive.
+        // If the port is left to the service proxy of the VIP's owner, the local table is misleading: it names this
+        // host's own proxy. An empty slot has the right meaning, which is that packets stay where they arrive.
         if self.is_served_by_owners_proxy(flow) {
-            return Some((EMPTY_SLOT, false));
+            return Some(Selection { node: EMPTY_SLOT, is_routed: false });
         }
 
         let table = self.tables.entry(port).or_insert_with(|| entry.nodes());
         let slot = entry.slot(flow)?;
         let node = *table.get(slot)?;
-        Some((node, is_routed))
+        Some(Selection { node, is_routed })
     }
 }

@@ -32,6 +32,16 @@ struct Session {
     duplicate_reported_at: Option<u32>,
 }
 
+impl Session {
+    /// Whether peers should be told that this session, which was `last_used` then, lives on this host.
+    ///
+    /// If another host has the same session, this one must have been used since that host's report. Peers follow the
+    /// latest report, and must not be drawn away from the copy that is in use.
+    fn should_be_reported(self, last_used: u32) -> bool {
+        self.duplicate_reported_at.is_none_or(|reported_at| reported_at < last_used)
+    }
+}
+
 impl UdpSessions {
     pub(super) fn new(is_inherited: bool) -> Self {
         Self { is_inherited, ..Self::default() }
@@ -43,18 +53,9 @@ impl UdpSessions {
     /// In `records`, `since` is a session's last use, which is all that the flow table has. In the result, it is the
     /// session's start.
     pub(super) fn update(&mut self, records: &[Recorded], now: u32) -> Vec<Recorded> {
-        let previous = std::mem::take(&mut self.sessions);
         // Known sessions are carried over first, so that the limit only turns away new ones.
-        for record in records {
-            if let Some(session) = previous.get(&record.flow) {
-                self.sessions.insert(record.flow, *session);
-            }
-        }
-
-        // If two hosts have the same session, a recently started one is removed. Sessions inherited from an earlier
-        // agent are backdated, so that they do not count as recent.
-        let age = if self.is_inherited { NEW_SESSION_SECONDS + 1 } else { 0 };
-        let new_session = Session { started: now.saturating_sub(age), duplicate_reported_at: None };
+        self.retain_scanned(records);
+        let new_session = self.new_session(now);
         self.is_inherited = false;
 
         let mut reports = Vec::new();
@@ -63,15 +64,32 @@ impl UdpSessions {
                 self.sessions.entry(flow).or_insert(new_session);
             }
 
-            // If another host has the same session, report this one only if it was used since that host's report. Peers
-            // follow the latest report, and must not be drawn away from the copy that is in use.
             if let Some(session) = self.sessions.get(&flow)
-                && session.duplicate_reported_at.is_none_or(|time| time < last_used)
+                && session.should_be_reported(last_used)
             {
                 reports.push(Recorded { flow, since: session.started });
             }
         }
         reports
+    }
+
+    /// Forgets the sessions that are not among the `records` of the latest scan.
+    fn retain_scanned(&mut self, records: &[Recorded]) {
+        let previous = std::mem::take(&mut self.sessions);
+        for record in records {
+            if let Some(session) = previous.get(&record.flow) {
+                self.sessions.insert(record.flow, *session);
+            }
+        }
+    }
+
+    /// The state of a session that a scan finds for the first time.
+    ///
+    /// If two hosts have the same session, a recently started one is removed. Sessions that are inherited from an
+    /// earlier agent are therefore backdated, so that they do not count as recent.
+    fn new_session(&self, now: u32) -> Session {
+        let age = if self.is_inherited { NEW_SESSION_SECONDS + 1 } else { 0 };
+        Session { started: now.saturating_sub(age), duplicate_reported_at: None }
     }
 
     /// Handles a peer's report of a session for which this host may have a flow too. Returns whether the local flow
@@ -90,7 +108,7 @@ impl UdpSessions {
 
         let peer_gives_way = gives_way(reported.since, session.started, now);
         if !peer_gives_way {
-            // Both hosts keep their session.
+            // Both hosts keep their session. This one is reported again only once it has been used after this moment.
             session.duplicate_reported_at = Some(now);
         }
         false
@@ -113,7 +131,7 @@ fn gives_way(start: u32, other_start: u32, now: u32) -> bool {
 #[derive(Default)]
 pub(super) struct UdpReports {
     /// When each session was last sent.
-    sent: HashMap<Flow, u32>,
+    send_times: HashMap<Flow, u32>,
     queue: Vec<Recorded>,
     /// The time of the last [`set`](Self::set).
     now: u32,
@@ -123,11 +141,15 @@ impl UdpReports {
     /// Sets the UDP sessions that the peer should know. Queues a report for each one that has never been sent, or that
     /// was last sent so long ago that the peer's entry needs a refresh.
     pub(super) fn set(&mut self, sessions: Vec<Recorded>, now: u32) {
-        let previous = std::mem::replace(self, Self { now, ..Self::default() });
+        // Both collections are rebuilt, which drops the sessions that the peer need not know any more.
+        let previous_send_times = std::mem::take(&mut self.send_times);
+        self.queue = Vec::new();
+        self.now = now;
+
         for session in sessions {
-            match previous.sent.get(&session.flow) {
-                Some(&sent) if now.saturating_sub(sent) < REFRESH_SECONDS => {
-                    self.sent.insert(session.flow, sent);
+            match previous_send_times.get(&session.flow) {
+                Some(&sent_at) if now.saturating_sub(sent_at) < REFRESH_SECONDS => {
+                    self.send_times.insert(session.flow, sent_at);
                 }
                 _ => self.queue.push(session),
             }
@@ -138,11 +160,11 @@ impl UdpReports {
         self.queue.is_empty()
     }
 
-    /// Dequeues up to `most` reports.
-    pub(super) fn take(&mut self, most: usize) -> Vec<Recorded> {
-        let batch = self.queue.split_off(self.queue.len().saturating_sub(most));
+    /// Dequeues up to `limit` reports, and records them as sent.
+    pub(super) fn take(&mut self, limit: usize) -> Vec<Recorded> {
+        let batch = self.queue.split_off(self.queue.len().saturating_sub(limit));
         for session in &batch {
-            self.sent.insert(session.flow, self.now);
+            self.send_times.insert(session.flow, self.now);
         }
         batch
     }
