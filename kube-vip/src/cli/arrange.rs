@@ -17,7 +17,7 @@ pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString
     let mut leading_flags = Vec::new();
     while let Some(word) = words.next() {
         let Some(is_followed_by_value) = word.to_str().and_then(takes_next) else {
-            // The first word that is no manager flag ends the search.
+            // This word is not a flag of `manager`, so the leading flags end here.
             arranged.push(word);
             break;
         };

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{IsTerminal as _, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
@@ -55,36 +55,35 @@ pub(super) struct CaptureCommand {
 
 impl CaptureCommand {
     /// Runs `kube-vip capture`. Writes pcapng to the file of `--write`, or to standard output for `-`; without that
-    /// flag, prints text.
+    /// flag, prints text. Fails unless the agent uses the eBPF data plane.
     pub(super) fn run(self) -> Result<()> {
         let instance = self.instance.name(&run_dir());
-        explain::ensure_ebpf(&status::fetch_brief(&run_dir(), &instance)?.status)?;
+        let brief = status::fetch_brief(&run_dir(), &instance)?;
+        explain::ensure_ebpf(&brief.status)?;
 
         if let Some(path) = &self.write
             && path.as_os_str() != "-"
         {
-            let file =
-                File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-            let mut file = file.with_context(|| format!("failed to create {}", path.display()))?;
+            let mut file = create_private_file(path)?;
             return runtime::run(self.capture(&instance, &mut file));
         }
 
-        ensure!(
-            self.write.is_none() || !std::io::stdout().is_terminal(),
-            "pcapng is binary; redirect the output or name a file"
-        );
+        if self.write.is_some() {
+            ensure!(
+                !std::io::stdout().is_terminal(),
+                "pcapng is binary; redirect the output or name a file"
+            );
+        }
         output::stream(|out| runtime::run(self.capture(&instance, out)))
     }
 
-    /// Writes matching packets to `out` until the count or the time is reached, or until SIGINT.
+    /// Writes matching packets to `out` until `--count` or `--seconds` is reached, or until SIGINT. Then prints how
+    /// many packets were captured and lost.
     async fn capture(&self, instance: &str, out: &mut dyn Write) -> Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
+        // The eBPF programs filter by only one address. `format` applies the rest of the filter.
         let mut capture = Capture::start(instance, self.addresses.first().copied())?;
-        // The programs stamp packets with the time since boot.
-        let unix_time_of_boot = UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .saturating_sub(Duration::from_nanos(boot_time()));
+        let booted_at = unix_time_of_boot();
 
         if self.write.is_some() {
             write(out, &pcapng::header())?;
@@ -92,11 +91,12 @@ impl CaptureCommand {
         output::note(&format!("capturing up to {} packets for {} s", self.count, self.seconds));
 
         let mut count = 0;
+        // The eBPF programs stop capturing unless the request is renewed regularly.
         let mut renewal = interval(RENEW_INTERVAL);
-        let mut end = std::pin::pin!(sleep(Duration::from_secs(self.seconds.into())));
+        let mut deadline = std::pin::pin!(sleep(Duration::from_secs(self.seconds.into())));
         while count < self.count {
             let packet = tokio::select! {
-                () = &mut end => break,
+                () = &mut deadline => break,
                 _ = interrupt.recv() => break,
                 _ = renewal.tick() => {
                     capture.renew()?;
@@ -104,9 +104,9 @@ impl CaptureCommand {
                 }
                 packet = capture.next() => packet?,
             };
-            if let Some(record) =
-                self.format(&packet, unix_time_of_boot + Duration::from_nanos(packet.time))
-            {
+
+            let unix_time = booted_at + Duration::from_nanos(packet.time);
+            if let Some(record) = self.format(&packet, unix_time) {
                 write(out, &record)?;
                 count += 1;
             }
@@ -125,7 +125,7 @@ impl CaptureCommand {
 
         let interface =
             interface_name(packet.ifindex).unwrap_or_else(|| packet.ifindex.to_string());
-        let frame = &packet.frames[0];
+        let [frame, _rewritten_frame] = &packet.frames;
         let verdict = decoded.verdict();
         if self.write.is_some() {
             return Some(pcapng::packet(time, frame, &format!("{interface}: {verdict}")));
@@ -139,6 +139,18 @@ impl CaptureCommand {
         );
         Some(line.into_bytes())
     }
+}
+
+/// Creates or truncates a file. Only its owner may read a new one.
+fn create_private_file(path: &Path) -> Result<File> {
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    file.with_context(|| format!("failed to create {}", path.display()))
+}
+
+/// When this host booted, as a time since the Unix epoch. The eBPF programs stamp packets with the time since then.
+fn unix_time_of_boot() -> Duration {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.saturating_sub(Duration::from_nanos(boot_time()))
 }
 
 fn write(out: &mut dyn Write, bytes: &[u8]) -> Result<()> {

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use kube_vip_base::name_service;
 use serde_json::{Map, Value, json};
 
+use super::flags::{enable_flag, file_with_environment};
 use super::{output, runtime};
+use crate::agent;
 use crate::config::{Config, ConfigError};
-use crate::file::Overrides;
 use crate::settings::{self, Flags, Kind, Origin, Settings};
 use crate::status::Style;
 use crate::status::columns::{Cell, Table};
-use crate::{agent, sources};
 
 /// Validate the settings of `kube-vip manager`, or the file of `kube-vip start`
 ///
@@ -70,8 +70,10 @@ impl Check {
         }
 
         let LoadedSettings { settings, mut notices } = self.load_settings();
-        notices.extend(settings.notices.iter().cloned().chain(settings.without_effect()));
+        notices.extend(settings.notices.iter().cloned());
+        notices.extend(settings.without_effect());
         notices.extend(missing_interfaces(&settings));
+
         let problems = settings.manager().err().unwrap_or_default();
         let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
 
@@ -90,25 +92,23 @@ impl Check {
         ensure_no_problems(problems)
     }
 
-    /// Loads the settings, with the control plane enabled if they come from a legacy manifest.
+    /// Loads the settings of `kube-vip manager` from the flags and the environment.
+    ///
+    /// Old manifests of Go kube-vip run `kube-vip start`, which implies the control plane. If the settings look like
+    /// theirs, this enables the control plane too, and returns a notice about it.
     fn load_settings(&self) -> LoadedSettings {
-        let mut settings = settings::load(&self.flags);
-        let mut notices = Vec::new();
-
-        // Legacy manifests use `start`, which implies the control plane.
-        let has_features = settings.is_on("cp_enable") || settings.is_on("svc_enable");
-        let is_legacy_manifest = settings.is_on("vip_leaderelection") && !has_features;
-        if is_legacy_manifest {
-            let mut flags = self.flags.clone();
-            flags.0.push(("controlplane".to_owned(), "true".to_owned()));
-            settings = settings::load(&flags);
-            notices.push(
-                "cp_enable: is missing, as in manifests with `start`; `kube-vip manager` needs it"
-                    .to_owned(),
-            );
+        let settings = settings::load(&self.flags);
+        let serves_anything = settings.is_on("cp_enable") || settings.is_on("svc_enable");
+        let is_old_manifest = settings.is_on("vip_leaderelection") && !serves_anything;
+        if !is_old_manifest {
+            return LoadedSettings { settings, notices: Vec::new() };
         }
 
-        LoadedSettings { settings, notices }
+        let mut flags = self.flags.clone();
+        enable_flag(&mut flags, "controlplane");
+        let notice =
+            "cp_enable: is missing, as in manifests with `start`; `kube-vip manager` needs it";
+        LoadedSettings { settings: settings::load(&flags), notices: vec![notice.to_owned()] }
     }
 }
 
@@ -159,38 +159,49 @@ fn file_notices(config: &Config) -> Vec<String> {
     notices
 }
 
-/// Checks a plain host's file, prints the result, and fails if there is a problem.
+/// Checks the configuration file of a host outside Kubernetes, prints the result, and fails if there is a problem.
 fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
-    let mut given = Overrides::default();
-    given.add_variables(|name| std::env::var(name).ok());
-    let origin = sources::file::Origin { file: Some(path.to_owned()), given };
-    let config = origin.load();
-    let name = origin.name();
+    let source = file_with_environment(path.to_owned());
+    let config = source.load();
+    let file_name = source.name();
 
-    let mut notices = config.as_ref().map(file_notices).unwrap_or_default();
-    let result = config
-        .map_err(anyhow::Error::from)
-        .and_then(|config| runtime::run(agent::check_file(config)));
-    let problems = match result {
-        Ok(warnings) => {
-            notices.extend(warnings);
-            Vec::new()
+    let mut notices = Vec::new();
+    let mut problems = Vec::new();
+    match config {
+        Ok(config) => {
+            notices = file_notices(&config);
+            // The file is well-formed, so check it against this host's interfaces, secret and commands.
+            match runtime::run(agent::check_file(config)) {
+                Ok(warnings) => notices.extend(warnings),
+                Err(error) => problems = list_problems(&file_name, error),
+            }
         }
-        Err(error) => list_problems(&name, error),
-    };
+        Err(error) => problems = list_problems(&file_name, error.into()),
+    }
 
+    print_file_report(&file_name, &notices, &problems, format)?;
+    ensure_no_problems(problems)
+}
+
+/// Prints the result of checking a file. Only JSON and YAML include the `problems`, which the caller also reports as
+/// errors.
+fn print_file_report(
+    file_name: &str,
+    notices: &[String],
+    problems: &[String],
+    format: Format,
+) -> anyhow::Result<()> {
     let report = json!({ "notices": notices, "problems": problems });
     output::print(match format {
         Format::Json => format!("{report:#}\n"),
         Format::Yaml => crate::manifest::to_yaml(&[report]),
         Format::Table => {
-            for notice in &notices {
+            for notice in notices {
                 output::warning(notice);
             }
-            if problems.is_empty() { format!("{name} is valid\n") } else { String::new() }
+            if problems.is_empty() { format!("{file_name} is valid\n") } else { String::new() }
         }
-    })?;
-    ensure_no_problems(problems)
+    })
 }
 
 /// One message for each problem in `error`, since a [`ConfigError`] about the file `name` can hold several.

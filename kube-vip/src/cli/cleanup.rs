@@ -57,29 +57,34 @@ impl Cleanup {
             .build()
             .context("failed to start the async runtime")?;
 
-        let known = cleanup::instances(&dir)?;
-        let names =
-            if self.all { known.iter().cloned().collect() } else { vec![self.instance.clone()] };
+        let instances_with_state = cleanup::instances(&dir)?;
+        let selected = if self.all {
+            instances_with_state.iter().cloned().collect()
+        } else {
+            vec![self.instance.clone()]
+        };
+        let results = self.clean_each(&runtime, &dir, &selected)?;
 
-        let results = self.clean_each(&runtime, &dir, &names)?;
-
+        let skipped = instances_with_state.iter().filter(|name| !selected.contains(name));
         output::print(match self.output {
-            Format::Text => text(&results, known.iter().filter(|name| !names.contains(name))),
+            Format::Text => text(&results, skipped),
             Format::Json => serde_json::to_string_pretty(&results)? + "\n",
         })?;
+
         let failed: usize = results.iter().map(|cleaned| cleaned.failed.len()).sum();
         ensure!(failed == 0, "failed to remove {failed} of these resources");
         Ok(())
     }
 
-    /// Cleans up the instances with these `names`. With `--all`, an error counts as a failure of that instance alone.
+    /// Cleans up the instances with these `names`. With `--standby`, each cleanup first waits for the DaemonSet's
+    /// deletion. With `--all`, an error counts as a failure of that instance alone.
     fn clean_each(
         &self,
         runtime: &Runtime,
         dir: &Path,
         names: &[String],
     ) -> anyhow::Result<Vec<Cleaned>> {
-        let mut all = Vec::new();
+        let mut results = Vec::new();
         for name in names {
             let result = if self.standby {
                 runtime.block_on(standby::run(dir, name, self.api_server.as_deref()))
@@ -87,16 +92,16 @@ impl Cleanup {
                 runtime.block_on(cleanup::run(dir, name))
             };
             match result {
-                Ok(cleaned) => all.push(cleaned),
+                Ok(cleaned) => results.push(cleaned),
                 // A running instance must not prevent cleaning up the others.
                 Err(error) if self.all => {
                     let failed = vec![format!("{error:#}")];
-                    all.push(Cleaned { instance: name.clone(), failed, ..Cleaned::default() });
+                    results.push(Cleaned { instance: name.clone(), failed, ..Cleaned::default() });
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(all)
+        Ok(results)
     }
 }
 
@@ -118,10 +123,11 @@ fn check_expiry() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lists what was removed and what has failed. `others` are the instances with state that were not selected.
-fn text<'a>(all: &[Cleaned], others: impl Iterator<Item = &'a String>) -> String {
+/// Lists what was removed and what has failed, and then the `skipped` instances, which have state but were not
+/// selected.
+fn text<'a>(results: &[Cleaned], skipped: impl Iterator<Item = &'a String>) -> String {
     let mut text = String::new();
-    for Cleaned { instance, removed, failed } in all {
+    for Cleaned { instance, removed, failed } in results {
         for resource in removed {
             let _ = writeln!(text, "{instance}: removed: {resource}");
         }
@@ -130,17 +136,17 @@ fn text<'a>(all: &[Cleaned], others: impl Iterator<Item = &'a String>) -> String
         }
     }
 
-    let others: Vec<_> = others.collect();
+    let skipped: Vec<_> = skipped.collect();
     if text.is_empty() {
-        text = match all.first() {
-            Some(cleaned) if !others.is_empty() => {
+        text = match results.first() {
+            Some(cleaned) if !skipped.is_empty() => {
                 format!("nothing to clean up for instance {}\n", cleaned.instance)
             }
             _ => "nothing to clean up\n".to_owned(),
         };
     }
 
-    for name in others {
+    for name in skipped {
         let _ = writeln!(text, "{name}: skipped; run: kube-vip cleanup --instance {name}");
     }
     text

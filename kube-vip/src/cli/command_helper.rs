@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result};
 use nix::sys::stat::{Mode, umask};
 use tokio::net::UnixListener;
 
+use super::flags::file_with_environment;
 use crate::config::Config;
 use crate::config::vrrp::{Command, State};
-use crate::file::Overrides;
 use crate::linux::command::helper::{self, SOCKET_VARIABLE};
 use crate::sources::file::Origin;
 
@@ -29,9 +29,7 @@ impl CommandHelper {
     /// Runs the helper process that executes the file's privileged commands on behalf of the agent. Exits at once if
     /// the file has none.
     pub(super) fn run(self) -> Result<()> {
-        let mut given = Overrides::default();
-        given.add_variables(|name| std::env::var(name).ok());
-        let origin = Origin { file: Some(self.config), given };
+        let origin = file_with_environment(self.config);
 
         // An invalid file is no error here, because the agent reports it.
         match origin.load() {
@@ -49,16 +47,10 @@ impl CommandHelper {
 /// Listens on the helper's socket for ever, and runs each requested command that the configuration lists.
 async fn serve(origin: Origin, config: Config) -> Result<()> {
     let path = std::env::var(SOCKET_VARIABLE).context(SOCKET_VARIABLE)?;
-    let _ = std::fs::remove_file(&path);
+    let listener = bind_private_socket(&path)?;
 
-    // Only the owner may connect to the socket. Commands then get the usual umask.
-    umask(Mode::S_IRWXG | Mode::S_IRWXO);
-    let listener =
-        UnixListener::bind(&path).with_context(|| format!("failed to listen on {path}"))?;
-    umask(Mode::S_IWGRP | Mode::S_IWOTH);
-
-    // The agent may still use an earlier version of the file.
-    let versions = Arc::new(Mutex::new(vec![config]));
+    // Earlier versions of the configuration file are remembered, because the agent may still use one of them.
+    let known_configs = Arc::new(Mutex::new(vec![config]));
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -69,13 +61,25 @@ async fn serve(origin: Origin, config: Config) -> Result<()> {
             }
         };
 
-        let versions = Arc::clone(&versions);
+        let known_configs = Arc::clone(&known_configs);
         let origin = origin.clone();
         tokio::spawn(helper::answer(stream, move |command| {
-            let mut versions = versions.lock().unwrap_or_else(PoisonError::into_inner);
-            authorize(command, &mut versions, &origin)
+            let mut known_configs = known_configs.lock().unwrap_or_else(PoisonError::into_inner);
+            authorize(command, &mut known_configs, &origin)
         }));
     }
+}
+
+/// Replaces the socket at `path` with one to which only its owner can connect. Leaves this process with the umask 022,
+/// which its commands inherit.
+fn bind_private_socket(path: &str) -> Result<UnixListener> {
+    let _ = std::fs::remove_file(path);
+
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    let listener =
+        UnixListener::bind(path).with_context(|| format!("failed to listen on {path}"))?;
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
+    Ok(listener)
 }
 
 /// Whether the agent's configuration file lists `command`, so that it may be run.
@@ -96,18 +100,22 @@ fn authorize(command: &Command, known_configs: &mut Vec<Config>, origin: &Origin
     }
 }
 
-/// Whether the file lists the command, or a VRRP group would run it as a notification.
+/// Whether `config` lists the command, or one of its VRRP groups would run it as the notification of a change of state.
 fn is_configured_command(config: &Config, command: &Command) -> bool {
     if config.commands().any(|configured| configured == command) {
         return true;
     }
 
-    // A notification's last argument may be the current priority, which the file does not determine.
+    // A notification's last argument may be the group's current priority. That changes at run time, so it is taken from
+    // the command itself.
     let priority = command.arguments.last().and_then(|argument| argument.parse().ok()).unwrap_or(0);
     let groups = config.election.vrrp_groups();
-    [State::Master, State::Backup, State::Fault, State::Stop].into_iter().any(|state| {
-        groups.iter().any(|group| group.notifications(state, priority).contains(command))
-    })
+    for state in [State::Master, State::Backup, State::Fault, State::Stop] {
+        if groups.iter().any(|group| group.notifications(state, priority).contains(command)) {
+            return true;
+        }
+    }
+    false
 }
 
 #[cfg(test)]

@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, anyhow, ensure};
 use serde::{Deserialize, Serialize};
 
+use super::flags::file_with_environment;
 use super::instance::Instance;
 use super::output::{self, Format};
 use super::runtime;
 use crate::agent::diagnose;
-use crate::file::Overrides;
 use crate::settings::{self, Flags};
-use crate::sources::file::Origin;
 use crate::status::condition::Scope;
 use crate::status::steps::{self, Step};
 use crate::status::{self, Code, Condition, HOST, RequestError, Severity};
@@ -55,7 +54,8 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Prints the findings, and fails if one is an error.
+    /// Prints the report, and fails if a finding is an error. As text, it shows the steps of a traced connection if it
+    /// has any, and otherwise the findings.
     pub(super) fn print(&self, format: Format) -> Result<()> {
         output::print(match format {
             Format::Json => serde_json::to_string_pretty(self)? + "\n",
@@ -74,56 +74,73 @@ impl Report {
 }
 
 impl Doctor {
-    /// Runs `kube-vip doctor`. With a name, it tests the path of that Service or load balancer; otherwise it asks the
-    /// running agents for their problems.
-    ///
-    /// It runs the checks itself if it is given a file or flags, or if no agent is ready and the environment has
-    /// settings.
+    /// Runs `kube-vip doctor`. With a name, it tests the path of that Service or load balancer. With a file or flags,
+    /// it checks this host against those. Otherwise it asks the running agents for their problems.
     pub(super) fn run(self) -> Result<()> {
         let dir = crate::linux::run_dir();
         if let Some(name) = &self.target {
             return self.diagnose_service(&dir, name)?.print(self.output);
         }
 
-        let mut findings = Vec::new();
-        let has_explicit_settings = self.file.is_some() || !self.flags.0.is_empty();
-        let mut runs_local_checks = true;
-        if !has_explicit_settings {
-            let results = fetch_all_findings(&dir, &self.instance.names(&dir));
-            // An agent that is absent or still starting answers at once, which leaves time for the local checks.
-            let no_agent_is_ready = results.iter().all(|result| {
-                matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)))
-            });
-            for result in results {
-                findings.extend(result.unwrap_or_else(|error| vec![unavailable(&error)]));
-            }
-
-            let settings = settings::load(&self.flags);
-            let has_manager_settings = settings.is_on("cp_enable") || settings.is_on("svc_enable");
-            runs_local_checks = no_agent_is_ready && has_manager_settings;
-        }
-
-        if runs_local_checks {
-            match runtime::run(self.examine_settings()) {
-                Ok(more) => findings.extend(more),
-                Err(error) => findings.push(Code::InvalidConfiguration.condition(
-                    HOST,
-                    format!("{error:#}"),
-                    "correct it; `kube-vip check` validates settings",
-                )),
-            }
-        }
+        let mut findings = if self.file.is_some() || self.has_manager_flags() {
+            self.run_local_checks()
+        } else {
+            self.ask_agents(&dir)
+        };
 
         findings.sort();
         findings.dedup();
         Report { steps: Vec::new(), findings }.print(self.output)
     }
 
+    fn has_manager_flags(&self) -> bool {
+        let Flags(flags) = &self.flags;
+        !flags.is_empty()
+    }
+
+    /// Collects the findings of the agents on this host, and one for each agent that does not answer.
+    ///
+    /// If no agent is ready, but the environment has settings for one, this process also runs the checks itself.
+    fn ask_agents(&self, dir: &Path) -> Vec<Condition> {
+        let results = fetch_all_findings(dir, &self.instance.names(dir));
+        // A request to an absent or starting agent fails at once, which leaves time for the local checks.
+        let no_agent_is_ready = results.iter().all(|result| {
+            matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)))
+        });
+
+        let mut findings = Vec::new();
+        for result in results {
+            match result {
+                Ok(agent_findings) => findings.extend(agent_findings),
+                Err(error) => findings.push(unavailable(&error)),
+            }
+        }
+
+        let settings = settings::load(&self.flags);
+        let has_manager_settings = settings.is_on("cp_enable") || settings.is_on("svc_enable");
+        if no_agent_is_ready && has_manager_settings {
+            findings.extend(self.run_local_checks());
+        }
+        findings
+    }
+
+    /// Runs the checks in this process instead of in an agent. An error, such as an invalid setting, becomes a finding.
+    fn run_local_checks(&self) -> Vec<Condition> {
+        match runtime::run(self.examine_settings()) {
+            Ok(findings) => findings,
+            Err(error) => vec![Code::InvalidConfiguration.condition(
+                HOST,
+                format!("{error:#}"),
+                "correct it; `kube-vip check` validates settings",
+            )],
+        }
+    }
+
     /// Asks each running instance to test the Service or load balancer `name`, and returns the report of the first that
     /// can.
     fn diagnose_service(&self, dir: &Path, name: &str) -> Result<Report> {
         ensure!(
-            self.flags.0.is_empty(),
+            !self.has_manager_flags(),
             "following a Service needs the running agent; omit the settings"
         );
 
@@ -144,27 +161,25 @@ impl Doctor {
 
     /// Checks this host against the given file or the manager's settings, without a running agent.
     async fn examine_settings(&self) -> Result<Vec<Condition>> {
-        let found = if self.file.is_some() {
-            let mut given = Overrides::default();
-            given.add_variables(|name| std::env::var(name).ok());
-            diagnose::file(Origin { file: self.file.clone(), given }.load()?).await
-        } else {
-            diagnose::manager(self.manager()?).await
+        let findings = match &self.file {
+            Some(path) => diagnose::file(file_with_environment(path.clone()).load()?).await?,
+            None => diagnose::manager(self.manager()?).await?,
         };
-        found.map(Condition::rank)
+        Ok(Condition::rank(findings))
     }
 
-    /// The manager's settings. `KUBECONFIG` applies unless they name a kubeconfig.
+    /// Loads and validates the settings of `kube-vip manager`. Unless they name a kubeconfig, the one in `KUBECONFIG`
+    /// is used.
     fn manager(&self) -> Result<settings::Manager> {
         let settings = settings::load(&self.flags);
         let mut manager = settings.manager().map_err(|problems| {
             anyhow!(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
         })?;
 
-        let is_named = settings.values().iter().any(|value| {
+        let names_kubeconfig = settings.values().iter().any(|value| {
             value.setting.name == "k8s_config_file" && value.origin != settings::Origin::Default
         });
-        if !is_named && let Some(path) = kubeconfig() {
+        if !names_kubeconfig && let Some(path) = kubeconfig() {
             manager.kubernetes.config = path;
         }
         Ok(manager)

@@ -8,7 +8,7 @@ use kube_vip_quorum::node::AdminCommand;
 use serde::Serialize;
 
 use super::instance::Instance;
-use super::move_vip::eventually;
+use super::move_vip::poll_until;
 use super::output::{self, Format};
 use crate::config::vrrp::State;
 use crate::status::{self, Status};
@@ -83,7 +83,7 @@ impl Drain {
 /// Waits until a host has no VIP.
 pub(super) fn wait_until_drained(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
     ensure!(
-        eventually(dir, instance, |status| is_drained(status, host))?,
+        poll_until(dir, instance, |status| is_drained(status, host))?,
         "timed out waiting for another host to take over; {host} stays \
          drained and releases its VIPs as soon as one can (see `kube-vip status`)"
     );
@@ -95,14 +95,18 @@ fn is_drained(status: &Status, host: &str) -> bool {
     let has_assigned_vips = status.quorum.as_ref().is_some_and(|quorum| {
         quorum.hosts.iter().any(|member| member.id == host && !member.assigned.is_empty())
     });
-    let announces_routes = status.host == host
+    let owns_vips = status.vips.iter().any(|vip| vip.owner.as_deref() == Some(host));
+
+    // The status shows only the routes of the host that has reported it.
+    let may_announce_routes = status.host == host
         && status.routing.as_ref().is_some_and(|routing| {
             !routing.drained || routing.routers.iter().any(|router| router.announced > 0)
         });
-    let has_other_masters = status.vrrp.iter().all(|group| {
-        group.state != State::Master.name() && (group.master.is_some() || group.fault.is_some())
-    });
-    let owns_vips = status.vips.iter().any(|vip| vip.owner.as_deref() == Some(host));
 
-    has_other_masters && !has_assigned_vips && !announces_routes && !owns_vips
+    let has_handed_over_vrrp = status.vrrp.iter().all(|group| {
+        let is_master = group.state == State::Master.name();
+        !is_master && (group.master.is_some() || group.fault.is_some())
+    });
+
+    has_handed_over_vrrp && !has_assigned_vips && !may_announce_routes && !owns_vips
 }

@@ -51,35 +51,31 @@ impl Explain {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { protocol, client, vip, instance, output } = self;
 
-        // A destination is either an address, which can be checked at once, or a Service's `NAMESPACE/NAME`.
+        // An address is validated before the agent is asked. A Service's `NAMESPACE/NAME` needs the agent's status.
         let is_service = vip.contains('/');
-        let by_address = if is_service { None } else { Some(packet(protocol, &client, &vip)?) };
+        let packet_to_address =
+            if is_service { None } else { Some(parse_packet(protocol, &client, &vip)?) };
 
         let dir = crate::linux::run_dir();
         let instance = instance.name(&dir);
         let status = status::fetch(&dir, &instance)?;
-        let packet = match by_address {
+        let packet = match packet_to_address {
             Some(packet) => packet,
             None => {
-                let client_ip = endpoint(protocol, &client)?.ip();
+                let client_ip = parse_endpoint(protocol, &client)?.ip();
                 let destination = service_destination(&status.services, &vip, protocol, client_ip)?;
-                packet(protocol, &client, &destination)?
+                parse_packet(protocol, &client, &destination)?
             }
         };
 
-        // An unknown address may be that of a Service which is not served. Its problem is then the answer.
-        let is_known_vip = status.vips.iter().any(|vip| vip.address == packet.destination.ip());
-        if !is_known_vip {
-            let address = packet.destination.ip().to_string();
-            for service in status.services.iter().filter(|service| mentions(service, &address)) {
-                ensure_served(service)?;
-            }
-        }
+        ensure_no_unserved_service_at(&status, packet.destination.ip())?;
         ensure_ebpf(&status)?;
 
+        // Load a copy of the agent's eBPF program, and run it on the packet.
         let mut dry_run = DryRun::beside(&instance, packet.client.is_ipv6())
             .map_err(|error| explain_build_mismatch(error, &status))?;
         let explanation = explain(packet, &status, &mut dry_run)?;
+
         output::print(match output {
             Format::Text => explanation.to_string(),
             Format::Json => serde_json::to_string_pretty(&explanation)? + "\n",
@@ -87,7 +83,8 @@ impl Explain {
     }
 }
 
-/// Translates `NAMESPACE/NAME[:PORT]` into a destination. The port defaults to the protocol's first one.
+/// Resolves `text`, a Service as `NAMESPACE/NAME[:PORT]`, to `IP:PORT` in the IP version of `client`, or to a bare IP
+/// for ICMP. The port defaults to the Service's first one for `protocol`.
 fn service_destination(
     services: &[ServiceStatus],
     text: &str,
@@ -99,32 +96,60 @@ fn service_destination(
         None => (text, None),
     };
 
-    let service = services
-        .iter()
-        .find(|service| name.split_once('/') == Some((&service.namespace, &service.name)));
-    let service = service.with_context(|| {
-        format!("this agent has no Service {name}; `kube-vip status` lists them")
-    })?;
+    let service = find_service(services, name)?;
     ensure_served(service)?;
 
-    let address = service.addresses.iter().find(|address| address.is_ipv4() == client.is_ipv4());
-    let address =
-        address.with_context(|| format!("{name} has no address of the client's IP version"))?;
+    let address = service
+        .addresses
+        .iter()
+        .find(|address| address.is_ipv4() == client.is_ipv4())
+        .with_context(|| format!("{name} has no address of the client's IP version"))?;
     if protocol == Protocol::Icmp {
         return Ok(address.to_string());
     }
 
-    // A Service lists its ports as `80/tcp`.
-    let suffix = format!("/{protocol:?}").to_lowercase();
-    let default_port = service.ports.iter().find_map(|port| port.strip_suffix(&suffix));
-    let port = port.or(default_port).and_then(|port| port.parse().ok());
-    let port = port
-        .with_context(|| format!("invalid port for {text}: it has {}", service.ports.join(", ")))?;
+    let port = port.or(first_port(service, protocol));
+    let Some(Ok(port)) = port.map(str::parse::<u16>) else {
+        bail!("invalid port for {text}: it has {}", service.ports.join(", "));
+    };
     Ok(SocketAddr::new(*address, port).to_string())
 }
 
-/// A Service that is not served has its address only in its conditions.
-fn mentions(service: &ServiceStatus, address: &str) -> bool {
+/// Looks up a Service by its `NAMESPACE/NAME`.
+fn find_service<'a>(
+    services: &'a [ServiceStatus],
+    name: &str,
+) -> anyhow::Result<&'a ServiceStatus> {
+    services
+        .iter()
+        .find(|service| name.split_once('/') == Some((&service.namespace, &service.name)))
+        .with_context(|| format!("this agent has no Service {name}; `kube-vip status` lists them"))
+}
+
+/// The number of the Service's first port for `protocol`. The status lists ports in the form `80/tcp`.
+fn first_port(service: &ServiceStatus, protocol: Protocol) -> Option<&str> {
+    let suffix = format!("/{}", protocol.name());
+    service.ports.iter().find_map(|port| port.strip_suffix(&suffix))
+}
+
+/// Fails with the Service's problem if `address` is not a VIP, but was meant for a Service that the agent cannot serve.
+fn ensure_no_unserved_service_at(status: &Status, address: IpAddr) -> anyhow::Result<()> {
+    if status.vips.iter().any(|vip| vip.address == address) {
+        return Ok(());
+    }
+
+    // The status of such a Service has the address only in the text of its problems.
+    let address = address.to_string();
+    for service in &status.services {
+        if problems_mention(service, &address) {
+            ensure_served(service)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether `address` is a word in the text of one of the Service's problems.
+fn problems_mention(service: &ServiceStatus, address: &str) -> bool {
     let mut words = service.troubles.iter().flat_map(|problem| problem.text.split([' ', ',', ';']));
     words.any(|word| word == address || word.strip_suffix(':') == Some(address))
 }
@@ -140,9 +165,9 @@ fn ensure_served(service: &ServiceStatus) -> anyhow::Result<()> {
 }
 
 /// Parses the client and the destination of the first packet of a new connection, and rejects impossible combinations.
-fn packet(protocol: Protocol, client: &str, vip: &str) -> anyhow::Result<Packet> {
-    let client = endpoint(protocol, client)?;
-    let destination = endpoint(protocol, vip)?;
+fn parse_packet(protocol: Protocol, client: &str, vip: &str) -> anyhow::Result<Packet> {
+    let client = parse_endpoint(protocol, client)?;
+    let destination = parse_endpoint(protocol, vip)?;
     ensure!(
         client.is_ipv4() == destination.is_ipv4(),
         "{client} and {destination} have different IP versions"
@@ -157,7 +182,7 @@ fn packet(protocol: Protocol, client: &str, vip: &str) -> anyhow::Result<Packet>
 }
 
 /// Parses `IP:PORT`, or a bare IP for ICMP.
-fn endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
+fn parse_endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
     let address = text.parse::<IpAddr>();
     if protocol == Protocol::Icmp {
         let address =
@@ -190,13 +215,16 @@ pub(super) fn ensure_ebpf(status: &Status) -> anyhow::Result<()> {
     }
 }
 
-/// On a build mismatch, replaces the error with advice to use the agent's own binary.
+/// Converts the error of loading a dry run. If the agent runs another build than this command, the error is replaced
+/// with advice to use the agent's own binary.
 fn explain_build_mismatch(error: DryRunError, status: &Status) -> anyhow::Error {
-    let Status { version: theirs, pid, .. } = status;
-    let ours = version::FULL;
-    if matches!(error, DryRunError::Other) || theirs != ours {
+    let Status { version: agent_version, pid, .. } = status;
+    let own_version = version::FULL;
+    let programs_differ = matches!(error, DryRunError::Other);
+
+    if programs_differ || agent_version != own_version {
         return anyhow::anyhow!(
-            "the agent runs a different build (version {theirs}, this is {ours}); use its \
+            "the agent runs a different build (version {agent_version}, this is {own_version}); use its \
              binary: /proc/{pid}/exe explain …"
         );
     }
@@ -218,7 +246,7 @@ mod tests {
             (Protocol::Tcp, "0.0.0.0:1", "10.0.0.100:80", "invalid client address 0.0.0.0"),
             (Protocol::Icmp, "10.0.0.7:1", "10.0.0.100", "icmp has no ports"),
         ] {
-            let error = format!("{:#}", packet(protocol, client, vip).unwrap_err());
+            let error = format!("{:#}", parse_packet(protocol, client, vip).unwrap_err());
             assert!(error.contains(expected), "{error}");
         }
     }
@@ -230,7 +258,7 @@ mod tests {
             (Protocol::Sctp, "[fd00::7]:40000", "[fd00::100]:80"),
             (Protocol::Icmp, "fd00::7", "fd00::100"),
         ] {
-            packet(protocol, client, vip).unwrap();
+            parse_packet(protocol, client, vip).unwrap();
         }
     }
 }

@@ -2,9 +2,12 @@
 //!
 //! Booleans use Go's syntax: `--arp` or `--arp=true`, never with a space.
 
+use std::path::PathBuf;
+
 use kube_vip_config::file::{Key, Overrides};
 
 use crate::settings;
+use crate::sources::file::Origin;
 use crate::text::words;
 
 /// Flags that replace the configuration file
@@ -133,12 +136,12 @@ impl Flags {
         flags.map(|(name, _, text)| (name.trim_start_matches('-').to_owned(), text)).collect()
     }
 
-    /// Adds the flags that are set to the overrides in `given`. If a configuration file is used (`has_file`), they are
-    /// ignored with a notice, as in Go kube-vip.
-    pub(super) fn add_to(&self, given: &mut Overrides, has_file: bool) {
+    /// Adds the flags that are set to `overrides`. If a configuration file is used (`has_file`), they are ignored with
+    /// a notice, as in Go kube-vip.
+    pub(super) fn add_to(&self, overrides: &mut Overrides, has_file: bool) {
         for (name, key, text) in self.given() {
             let key = if has_file { Key::Nothing("has no effect with --config") } else { key };
-            given.add(name, key, &text);
+            overrides.add(name, key, &text);
         }
     }
 
@@ -172,6 +175,18 @@ impl Flags {
     }
 }
 
+/// Appends `--NAME=true` to the flags of `kube-vip manager`.
+pub(super) fn enable_flag(flags: &mut settings::Flags, name: &str) {
+    flags.0.push((name.to_owned(), "true".to_owned()));
+}
+
+/// The source of a plain host's configuration: the file at `path`, overridden by this process's environment variables.
+pub(super) fn file_with_environment(path: PathBuf) -> Origin {
+    let mut overrides = Overrides::default();
+    overrides.add_variables(|name| std::env::var(name).ok());
+    Origin { file: Some(path), given: overrides }
+}
+
 fn set_default(flag: &mut Option<String>, default: &str) {
     flag.get_or_insert_with(|| default.to_owned());
 }
@@ -189,13 +204,13 @@ impl MonitoringFlags {
             .collect()
     }
 
-    /// Adds the metrics and health check flags to the configuration overrides in `given`.
-    pub(super) fn add_to(&self, given: &mut Overrides) {
+    /// Adds the metrics and health check flags to `overrides`.
+    pub(super) fn add_to(&self, overrides: &mut Overrides) {
         for (name, key, text) in [
             ("--prometheusHTTPServer", "prometheusServer", &self.prometheus_server),
             ("--healthCheckPort", "healthCheckPort", &self.health_check_port),
         ] {
-            given.add(name, Key::Text(key), text.as_deref().unwrap_or_default());
+            overrides.add(name, Key::Text(key), text.as_deref().unwrap_or_default());
         }
     }
 }
@@ -216,7 +231,7 @@ impl ClusterFlags {
 
     /// Records the Kubernetes flags that are set. They have no effect on a plain host, so this only leads to a notice
     /// for each.
-    pub(super) fn add_to(&self, given: &mut Overrides) {
+    pub(super) fn add_to(&self, overrides: &mut Overrides) {
         let ignored = Key::Nothing("needs `kube-vip manager`; plain hosts use a quorum");
         for (name, text) in [
             ("--kubeConfig", &self.kube_config),
@@ -226,7 +241,7 @@ impl ClusterFlags {
             let Some(text) = text.as_deref() else { continue };
             let is_off = matches!(text, "false" | "0" | "f");
             if !is_off {
-                given.add(name, ignored, text);
+                overrides.add(name, ignored, text);
             }
         }
     }

@@ -26,24 +26,24 @@ pub(super) fn run(
     let mut options = Options::default();
     options.prefers_kernel = prefers_kernel;
 
-    let result = convert_with(paths, flags, &ThisHost, options)?;
-    output::print(result.yaml)?;
+    let conversion = convert_with(paths, flags, &ThisHost, options)?;
+    output::print(conversion.yaml)?;
 
-    for line in &result.breaking {
+    for line in &conversion.breaking {
         output::note(&format!("would break the service: {line}"));
     }
-    for line in &result.different {
+    for line in &conversion.different {
         output::note(&format!("behaves differently: {line}"));
     }
-    if let Some(line) = &result.no_effect {
+    if let Some(line) = &conversion.no_effect {
         output::note(&format!("no effect: {line}"));
     }
-    if let Some(warning) = &result.keeps_haproxy {
+    if let Some(warning) = &conversion.keeps_haproxy {
         output::warning(warning);
     }
 
     anyhow::ensure!(
-        result.breaking.is_empty(),
+        conversion.breaking.is_empty(),
         "the result would break the service; deal with each entry under `undecided`, then delete it"
     );
     Ok(())
@@ -58,9 +58,11 @@ impl Environment for ThisHost {
 
     /// The files that match `pattern`, at most [`MAX_MATCHES`].
     fn glob(&self, pattern: &Path) -> Vec<PathBuf> {
-        // As in glob(3), wildcards neither recurse nor match hidden files.
+        // As in glob(3), wildcards do not match hidden files.
         let options =
             glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+
+        // Nor do they recurse, so `**` is reduced to `*`.
         let mut pattern: Vec<char> = pattern.to_string_lossy().chars().collect();
         pattern.dedup_by(|a, b| *a == '*' && *b == '*');
 

@@ -111,18 +111,7 @@ impl KeepalivedVip {
         );
 
         let flags = self.manager_flags();
-        let watches_all = self.watch_all_namespaces == Some(true);
-        let options = Options {
-            config_map: self.services_configmap,
-            pod: own_pod()?,
-            namespace: if watches_all {
-                None
-            } else {
-                self.watch_namespace.filter(|name| !name.is_empty())
-            },
-            vrid: self.vrid,
-            unicast: self.use_unicast == Some(true),
-        };
+        let options = self.options()?;
 
         let settings = settings::load(&flags);
         logging::init(logging::Format::default(), settings.log_level())?;
@@ -144,6 +133,23 @@ impl KeepalivedVip {
         let keep_sys_admin = !can_pin();
         privileges::drop_unneeded(keep_sys_admin);
         runtime::run(agent::run_keepalived_vip(manager, options))
+    }
+
+    /// The flags that `kube-vip manager` has no equivalent for, with the name of this process's Pod.
+    fn options(&self) -> anyhow::Result<Options> {
+        let namespace = if self.watch_all_namespaces == Some(true) {
+            None
+        } else {
+            self.watch_namespace.clone().filter(|name| !name.is_empty())
+        };
+
+        Ok(Options {
+            config_map: self.services_configmap.clone(),
+            pod: own_pod()?,
+            namespace,
+            vrid: self.vrid,
+            unicast: self.use_unicast == Some(true),
+        })
     }
 
     /// The flags of `kube-vip manager` that correspond to these.

@@ -91,7 +91,7 @@ enum Command {
     Man(man::Man),
 }
 
-/// Parses the arguments and runs the subcommand.
+/// Runs the `kube-vip` command, or the kubectl plugin if the program was started under that name. Prints any error.
 pub fn main() -> ExitCode {
     crate::linux::memory::use_single_arena();
     crate::linux::nss::forbid_modules();
@@ -110,6 +110,7 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Parses the command line of `kube-vip`, and runs its subcommand.
 fn run() -> anyhow::Result<()> {
     match Cli::parse_from(arrange::arrange(std::env::args_os())).command {
         Command::Start(command) => command.run(),

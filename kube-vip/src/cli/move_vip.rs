@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{bail, ensure};
 use kube_vip_quorum::node::AdminCommand;
 use serde::Serialize;
 
@@ -64,11 +64,7 @@ impl Move {
         let dir = crate::linux::run_dir();
         let instance = instance.name(&dir);
 
-        let before = status::fetch(&dir, &instance)?;
-        let vips: Vec<_> = before.vips.iter().map(|vip| vip.address.to_string()).collect();
-        let found = vip_status(&before, vip)
-            .with_context(|| format!("unknown VIP {vip}: expected one of {}", vips.join(", ")))?;
-        let from = found.owner.clone();
+        let from = current_owner(&status::fetch(&dir, &instance)?, vip)?;
 
         let began = Instant::now();
         move_and_wait(&dir, &instance, vip, &host)?;
@@ -86,7 +82,17 @@ impl Move {
     }
 }
 
-/// Orders the move and polls until `host` owns the VIP. Without VRRP the order is repeated, since it can get lost.
+/// The host that owns `vip`, if any. Fails if the agent has no such VIP.
+fn current_owner(status: &Status, vip: IpAddr) -> anyhow::Result<Option<String>> {
+    let Some(found) = vip_status(status, vip) else {
+        let known: Vec<_> = status.vips.iter().map(|known| known.address.to_string()).collect();
+        bail!("unknown VIP {vip}: expected one of {}", known.join(", "));
+    };
+    Ok(found.owner.clone())
+}
+
+/// Tells the agent to move `vip` to `host`, and polls until that host owns it or the move times out. Unless the
+/// election is VRRP, the order is repeated, since a quorum can lose it.
 fn move_and_wait(dir: &Path, instance: &str, vip: IpAddr, host: &str) -> anyhow::Result<()> {
     order_move(dir, instance, vip, host)?;
     let started = Instant::now();
@@ -105,7 +111,8 @@ fn move_and_wait(dir: &Path, instance: &str, vip: IpAddr, host: &str) -> anyhow:
              that host"
         );
 
-        if status.vrrp.is_empty() && ordered_at.elapsed() >= REPEAT_INTERVAL {
+        let uses_vrrp = !status.vrrp.is_empty();
+        if !uses_vrrp && ordered_at.elapsed() >= REPEAT_INTERVAL {
             order_move(dir, instance, vip, host)?;
             ordered_at = Instant::now();
         }
@@ -135,7 +142,7 @@ fn vip_status(status: &Status, vip: IpAddr) -> Option<&VipStatus> {
 }
 
 /// Polls the status until `condition` holds. Returns `false` on timeout.
-pub(super) fn eventually(
+pub(super) fn poll_until(
     dir: &Path,
     instance: &str,
     condition: impl Fn(&Status) -> bool,

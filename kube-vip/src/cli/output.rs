@@ -27,14 +27,16 @@ pub(super) fn print(text: impl AsRef<[u8]>) -> anyhow::Result<()> {
     }
 }
 
-/// Streams large output to standard output, ignoring a broken pipe.
+/// Lets `write` stream large output to standard output. A broken pipe is not an error, even if `write` has failed
+/// because of it.
 pub(super) fn stream(
     write: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut out = BufWriter::new(Stdout { error: None });
     let result = write(&mut out).and_then(|()| Ok(out.flush()?));
 
-    let (stdout, _) = out.into_parts();
+    // `Stdout` has saved any I/O error, which `write` may have wrapped beyond recognition.
+    let (stdout, _unwritten) = out.into_parts();
     match stdout.error {
         Some(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         Some(error) => Err(error).context("failed to write to standard output"),

@@ -81,6 +81,7 @@ fn add(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
     output::print(format!("{host} may join: start its agent with these hosts under remotePeers\n"))
 }
 
+/// Removes `host` from the quorum. If it is a member, its VIPs are moved away first.
 fn remove(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
     let status = status::fetch(dir, instance)?;
     let is_member =
@@ -106,9 +107,8 @@ fn text(quorum: &QuorumStatus) -> String {
         write_host(&mut text, host, width);
     }
 
-    for stranger in &quorum.strangers {
-        let _ =
-            writeln!(text, "{stranger:width$}  membership differs from this host's configuration");
+    for host in &quorum.strangers {
+        let _ = writeln!(text, "{host:width$}  membership differs from this host's configuration");
     }
     if let Some(error) = &quorum.trouble {
         let _ = writeln!(text, "{error}");

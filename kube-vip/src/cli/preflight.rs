@@ -10,7 +10,7 @@ use super::manifest::Install;
 use super::output::{self, Format};
 use super::runtime;
 use crate::settings::Flags;
-use crate::tools::preflight::{Proposal, examine};
+use crate::tools::preflight::{Proposal, Report, examine};
 
 /// Enough to list the objects of a large cluster.
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -52,18 +52,8 @@ impl Preflight {
         let manager = settings.manager().map_err(|problems| output::report_problems(&problems))?;
         let proposal = Proposal { manager, options: settings.manager_options(), documents };
 
-        let report = runtime::run(async {
-            let server = Access::like_kubectl(self.kubeconfig.as_deref(), self.context)
-                .await
-                .map_err(|error| {
-                    anyhow!(
-                        "failed to find a cluster: {error}; set KUBECONFIG, or pass --kubeconfig"
-                    )
-                })?;
-            timeout(TIMEOUT, examine(proposal, &server))
-                .await
-                .context("failed to read the cluster; check that `kubectl get nodes` works")?
-        })?;
+        let report =
+            runtime::run(examine_cluster(proposal, self.kubeconfig.as_deref(), self.context))?;
 
         output::print(match self.output {
             Format::Text => report.render(output::style()),
@@ -72,4 +62,19 @@ impl Preflight {
         ensure!(!report.is_harmful, "installing would do harm; fix the errors above first");
         Ok(())
     }
+}
+
+/// Finds the cluster as kubectl would, and checks `proposal` against it within [`TIMEOUT`].
+async fn examine_cluster(
+    proposal: Proposal,
+    kubeconfig: Option<&str>,
+    context: Option<String>,
+) -> Result<Report> {
+    let server = Access::like_kubectl(kubeconfig, context).await.map_err(|error| {
+        anyhow!("failed to find a cluster: {error}; set KUBECONFIG, or pass --kubeconfig")
+    })?;
+
+    timeout(TIMEOUT, examine(proposal, &server))
+        .await
+        .context("failed to read the cluster; check that `kubectl get nodes` works")?
 }

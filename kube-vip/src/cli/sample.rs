@@ -43,23 +43,23 @@ impl Sample {
     /// Prints a sample: a configuration file, converted from another program's with `--from` or built from the flags,
     /// or a manifest.
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        // The flags are not overridden by a configuration file here.
+        // This command takes no `--config` file, which would make the flags be ignored.
         let has_file = false;
         match &self.action {
             Action::Config { from, kernel, flags } if !from.is_empty() => {
-                let mut given = Overrides::default();
-                flags.add_to(&mut given, has_file);
-                import::run(from, &given, *kernel)
+                let mut overrides = Overrides::default();
+                flags.add_to(&mut overrides, has_file);
+                import::run(from, &overrides, *kernel)
             }
             Action::Config { flags, .. } if flags.is_empty() => output::print(SAMPLE),
             Action::Config { flags, .. } => {
-                let mut given = Overrides::default();
-                flags.clone().or_sample().add_to(&mut given, has_file);
-                output::print(given.render()?)
+                let mut overrides = Overrides::default();
+                flags.clone().or_sample().add_to(&mut overrides, has_file);
+                output::print(overrides.render()?)
             }
             Action::Manifest => {
-                let unpublished = concat!("kube-vip:", env!("CARGO_PKG_VERSION"));
-                output::print(MANIFEST.replace(unpublished, crate::manifest::DEFAULT_IMAGE))
+                let placeholder_image = concat!("kube-vip:", env!("CARGO_PKG_VERSION"));
+                output::print(MANIFEST.replace(placeholder_image, crate::manifest::DEFAULT_IMAGE))
             }
         }
     }

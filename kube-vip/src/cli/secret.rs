@@ -49,21 +49,21 @@ fn create(path: &Path, secret: Secret) -> anyhow::Result<()> {
     );
 
     let parent = path.parent().unwrap_or(path);
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
-    made.with_context(|| format!("failed to create {}", parent.display()))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(parent);
+    created.with_context(|| format!("failed to create {}", parent.display()))?;
     write(path, &Secrets::from(secret))
 }
 
 /// Begins a key rotation: writes the new `secret` to the file, in front of the current one. Fails if the file already
 /// has two.
 fn renew(path: &Path, secret: Secret) -> anyhow::Result<()> {
-    let shown = path.display();
-    let bytes = read_file(path).with_context(|| format!("failed to read {shown}"))?;
+    let file_name = path.display();
+    let bytes = read_file(path).with_context(|| format!("failed to read {file_name}"))?;
     let old: Secrets =
-        String::from_utf8_lossy(&bytes).parse().with_context(|| shown.to_string())?;
+        String::from_utf8_lossy(&bytes).parse().with_context(|| file_name.to_string())?;
     ensure!(
         old.iter().count() == 1,
-        "{shown} has two secrets already: remove the old one's line on all hosts first"
+        "{file_name} has two secrets already: remove the old one's line on all hosts first"
     );
     write(path, &old.renewed(secret))
 }

@@ -123,6 +123,10 @@ fn select(mut report: ServerReport, filter: &ServerFilter) -> ServerReport {
     report
 }
 
+fn fetch_matching(instance: &str, filter: &ServerFilter) -> Result<ServerReport> {
+    Ok(select(request(instance, HostCommand::Servers)?, filter))
+}
+
 fn set_mode(instance: &str, filter: &ServerFilter, mode: ServerMode) -> Result<ServerReport> {
     let report = request(instance, HostCommand::SetMode { servers: filter.clone(), mode })?;
     Ok(select(report, filter))
@@ -131,10 +135,10 @@ fn set_mode(instance: &str, filter: &ServerFilter, mode: ServerMode) -> Result<S
 /// Polls until the selected servers have no open connections. `timeout` is in seconds.
 fn wait(instance: &str, filter: &ServerFilter, timeout: Option<u32>) -> Result<ServerReport> {
     let started = Instant::now();
-    let mut report = select(request(instance, HostCommand::Servers)?, filter);
+    let mut report = fetch_matching(instance, filter)?;
 
-    // Only the first report must have a match, to catch typing errors. A removed server leaves the list with its last
-    // connection.
+    // An empty first report means a typing error. A later one may be empty, because a server that was removed from the
+    // configuration is listed only until its last connection ends.
     ensure!(!report.servers.is_empty(), filter.describe_no_match());
 
     loop {
@@ -149,7 +153,7 @@ fn wait(instance: &str, filter: &ServerFilter, timeout: Option<u32>) -> Result<S
             bail!("timed out after {seconds} s; {} has open connections: {open}", filter.address);
         }
         sleep(POLL_INTERVAL);
-        report = select(request(instance, HostCommand::Servers)?, filter);
+        report = fetch_matching(instance, filter)?;
     }
 }
 

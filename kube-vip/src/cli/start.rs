@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use kube_vip_config::file::{Key, Overrides};
 
-use super::flags::{ClusterFlags, Flags, MonitoringFlags};
+use super::flags::{ClusterFlags, Flags, MonitoringFlags, enable_flag};
 use super::runtime;
 use crate::agent::Link;
 use crate::config::Config;
@@ -60,7 +60,7 @@ pub(super) struct Start {
     flags: Flags,
 
     #[command(flatten)]
-    watch: MonitoringFlags,
+    monitoring: MonitoringFlags,
 
     #[command(flatten)]
     cluster: ClusterFlags,
@@ -69,74 +69,84 @@ pub(super) struct Start {
 impl Start {
     /// Runs `kube-vip start`. If an upgrade has started this process, an error is also reported to the old agent.
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let predecessor = Link::to_predecessor()?;
-        let result = self.run_after(predecessor.clone());
+        let link_to_old_agent = Link::to_predecessor()?;
+        let result = self.run_agent(link_to_old_agent.clone());
         flush_access_log();
 
-        if let (Some(link), Err(error)) = (predecessor, &result) {
+        if let Err(error) = &result
+            && let Some(link) = link_to_old_agent
+        {
             link.report_failure(error);
         }
         result
     }
 
-    /// Runs the agent. `predecessor` is the agent that this one replaces in an upgrade.
-    fn run_after(self, predecessor: Option<Link>) -> anyhow::Result<()> {
+    /// Runs the agent for a host outside Kubernetes, or `kube-vip manager` if an old Kubernetes manifest has started
+    /// this command. `link_to_old_agent` is set if this process replaces another agent in an upgrade.
+    fn run_agent(self, link_to_old_agent: Option<Link>) -> anyhow::Result<()> {
         if let Some(flags) = self.legacy_manager_flags(|name| std::env::var(name).ok()) {
             let settings = settings::load(&flags);
             return super::manager::start(&settings, self.log_format, self.log_level.as_deref());
         }
 
         logging::init(self.log_format, self.log_level.as_deref())?;
-        let origin = self.origin(|name| std::env::var(name).ok());
+        let sources = self.config_sources(|name| std::env::var(name).ok());
         anyhow::ensure!(
-            origin.file.is_some() || !origin.given.is_empty(),
+            sources.file.is_some() || !sources.given.is_empty(),
             "no configuration: pass a file with -c (`kube-vip sample config` prints an \
              example) or use flags (see `kube-vip start --help`)"
         );
 
-        let config = origin.load()?;
+        let config = sources.load()?;
         drop_privileges(&config);
 
-        match runtime::run(agent::run_upgradable(origin, config, self.keep_on_exit, predecessor))? {
-            // A successor has taken over, and this process still has connections to finish.
-            Some(replaced) => runtime::run(replaced.run()),
+        let keep_on_exit = self.keep_on_exit;
+        match runtime::run(agent::run_upgradable(sources, config, keep_on_exit, link_to_old_agent))?
+        {
+            // A later upgrade has replaced this agent in turn. It finishes its open connections on a new runtime.
+            Some(replaced_agent) => runtime::run(replaced_agent.run()),
             None => Ok(()),
         }
     }
 
-    /// Returns the manager's flags if this is a legacy Kubernetes invocation. Go kube-vip's manifests used `start` up
-    /// to 0.7. They have no file, and set Lease election, `cp_enable` or `svc_enable`.
+    /// Returns the equivalent flags of `kube-vip manager` if a Kubernetes manifest has started this command, as those
+    /// of Go kube-vip did up to 0.7. Such a manifest passes no file, and sets Lease election, `cp_enable` or
+    /// `svc_enable`.
+    ///
+    /// `variable` reads an environment variable.
     fn legacy_manager_flags(
         &self,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Option<settings::Flags> {
         let is_set = |name| variable(name).is_some_and(|text| !text.is_empty());
         let is_on = |name| variable(name).and_then(|text| words::boolean(&text)).unwrap_or(false);
-        let has_features = is_set("cp_enable") || is_set("svc_enable");
-        let elects = is_on("vip_leaderelection") || self.cluster.uses_leader_election();
-        if self.config.is_some() || !(has_features || elects) {
+        let says_what_to_serve = is_set("cp_enable") || is_set("svc_enable");
+        let uses_lease = is_on("vip_leaderelection") || self.cluster.uses_leader_election();
+        let is_from_manifest = self.config.is_none() && (says_what_to_serve || uses_lease);
+        if !is_from_manifest {
             return None;
         }
 
-        let mut flags = self.flags.to_manager_flags();
-        flags.extend(self.watch.to_manager_flags());
-        flags.extend(self.cluster.to_manager_flags());
+        let mut given_flags = self.flags.to_manager_flags();
+        given_flags.extend(self.monitoring.to_manager_flags());
+        given_flags.extend(self.cluster.to_manager_flags());
 
-        if elects {
-            flags.push(("leaderElection".to_owned(), "true".to_owned()));
+        let mut flags = settings::Flags(given_flags);
+        if uses_lease {
+            enable_flag(&mut flags, "leaderElection");
         }
         // Go kube-vip's `start` only served the control plane.
-        if !has_features {
-            flags.push(("controlplane".to_owned(), "true".to_owned()));
+        if !says_what_to_serve {
+            enable_flag(&mut flags, "controlplane");
         }
-        Some(settings::Flags(flags))
+        Some(flags)
     }
 
     /// Collects the configuration sources. `variable` reads an environment variable.
-    fn origin(&self, variable: impl Fn(&str) -> Option<String>) -> Origin {
+    fn config_sources(&self, variable: impl Fn(&str) -> Option<String>) -> Origin {
         let mut given = Overrides::default();
         self.flags.add_to(&mut given, self.config.is_some());
-        self.watch.add_to(&mut given);
+        self.monitoring.add_to(&mut given);
         self.cluster.add_to(&mut given);
         given.add_variables(variable);
         given.add("--disableVIP", Key::NoVip, self.disable_vip.as_deref().unwrap_or_default());
@@ -144,8 +154,10 @@ impl Start {
     }
 }
 
-/// Drops the capabilities that `config` does not need. Privileged commands need all of them, unless a separate helper
-/// process runs those; its socket is then recorded.
+/// Drops the capabilities that `config` does not need.
+///
+/// A witness, which only votes, needs none. The file's `privilegedCommands` need all, unless a separate helper process
+/// runs them; the path of its socket is then stored for later requests.
 fn drop_privileges(config: &Config) {
     if config.election.witness().is_some() {
         privileges::drop_all();

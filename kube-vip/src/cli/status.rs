@@ -72,27 +72,34 @@ impl StatusCommand {
         }
 
         let dir = crate::linux::run_dir();
-        let service = self.service.as_deref();
-        output::print(match self.output {
+        match self.output {
             Format::Table | Format::Wide => {
                 let style = Style { wide: matches!(self.output, Format::Wide), ..output::style() };
-                self.render_all(&dir, style)?.join("\n")
+                output::print(self.render_all(&dir, style)?.join("\n"))
             }
-            Format::Json if self.brief => {
-                let brief = status::fetch_brief(&dir, &self.instance.name(&dir))?;
-                serde_json::to_string(&brief.status)?
+            Format::Json => self.print_json(&dir),
+            Format::Yaml => {
+                output::print(serde_saphyr::to_string(&self.fetch_with_servers(&dir)?)?)
             }
-            Format::Json if self.has_servers(&dir) => {
-                serde_json::to_string_pretty(&self.fetch_with_servers(&dir)?)? + "\n"
-            }
-            // The full status may be very large, so it is copied through without being held in memory.
-            Format::Json => {
-                return output::stream(|out| {
-                    status::copy_json(&dir, &self.instance.name(&dir), service, &mut *out)?;
-                    Ok(writeln!(out)?)
-                });
-            }
-            Format::Yaml => serde_saphyr::to_string(&self.fetch_with_servers(&dir)?)?,
+        }
+    }
+
+    /// Prints the status as JSON: shortened with `--brief`, and otherwise in full, with the report of the backend
+    /// servers if the agent has one.
+    fn print_json(&self, dir: &Path) -> anyhow::Result<()> {
+        if self.brief {
+            let brief = status::fetch_brief(dir, &self.instance.name(dir))?;
+            return output::print(serde_json::to_string(&brief.status)?);
+        }
+        if self.has_servers(dir) {
+            let status = self.fetch_with_servers(dir)?;
+            return output::print(serde_json::to_string_pretty(&status)? + "\n");
+        }
+
+        // The full status may be very large, so it is copied through without being held in memory.
+        output::stream(|out| {
+            status::copy_json(dir, &self.instance.name(dir), self.service.as_deref(), &mut *out)?;
+            Ok(writeln!(out)?)
         })
     }
 
@@ -116,9 +123,9 @@ impl StatusCommand {
             (_, service) => Brief::whole(status::fetch_service(dir, instance, service)?),
         };
 
+        // Fetch the details of the status's warnings. An error is ignored, because an older agent refuses this request.
         let mut warnings = None;
         if !brief.status.warnings.is_empty() {
-            // An older agent refuses this request.
             let scope = Scope::Warnings { service: self.service.clone() };
             warnings = status::fetch_conditions(dir, instance, scope).ok();
         }
@@ -127,14 +134,18 @@ impl StatusCommand {
         Ok(status::render_brief(&brief.status, brief.omitted, warnings.as_deref(), &servers, style))
     }
 
-    /// Renders each instance's status, skipping those without the requested Service if another has it.
+    /// Renders the status of each selected instance. With `--service`, the instances that lack that Service are left
+    /// out, as long as one has it.
     fn render_all(&self, dir: &Path, style: Style) -> Result<Vec<String>, RequestError> {
         let instances = self.instance.names(dir);
-        let mut all: Vec<_> = instances.iter().map(|name| self.render(dir, name, style)).collect();
-        if self.service.is_some() && all.iter().any(Result::is_ok) {
-            all.retain(|result| !matches!(result, Err(RequestError::Refused(_))));
+        let mut results: Vec<_> =
+            instances.iter().map(|name| self.render(dir, name, style)).collect();
+
+        if self.service.is_some() && results.iter().any(Result::is_ok) {
+            // An agent refuses the request for a Service that it does not have.
+            results.retain(|result| !matches!(result, Err(RequestError::Refused(_))));
         }
-        all.into_iter().collect()
+        results.into_iter().collect()
     }
 
     /// Fails if the agent's main loop has had no heartbeat for [`STALL_TIMEOUT`]. Succeeds if no agent is listening.

@@ -67,25 +67,30 @@ impl Top {
     }
 }
 
-/// Samples the agent's counters every `interval`, and sends the rates since the `last` sample to the screen, with any
-/// problem. Returns when the screen closes.
+/// Samples the agent's counters every `interval`, and sends the rates since the `previous` sample to the screen, with
+/// any problem. Returns when the screen closes.
 fn send_updates(
     instance: &str,
     interval: Duration,
-    mut last: Sample,
+    mut previous: Sample,
     sender: &mpsc::Sender<screen::Update>,
 ) {
-    let zero_rates = last.rates(&last);
-    let mut update = (zero_rates, last.problem.clone());
+    // The first update shows the rows at once, with rates of zero.
+    let mut update =
+        screen::Update { tables: previous.rates(&previous), problem: previous.problem.clone() };
+
     while sender.send(update).is_ok() {
         sleep(interval);
         update = match sample(instance) {
-            Ok(next) => {
-                let rates = next.rates(&last);
-                last = next;
-                (rates, last.problem.clone())
+            Ok(current) => {
+                let tables = current.rates(&previous);
+                let problem = current.problem.clone();
+                previous = current;
+                screen::Update { tables, problem }
             }
-            Err(error) => (Default::default(), Some(error.to_string())),
+            Err(error) => {
+                screen::Update { tables: Default::default(), problem: Some(error.to_string()) }
+            }
         };
     }
 }

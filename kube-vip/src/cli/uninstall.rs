@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kube_vip_kubernetes::uninstall::{
-    self, Cluster, DaemonSet, Outcome, Overrides, Removal, Target, UninstallError,
+    self, Cluster, DaemonSet, Outcome, Outcomes, Overrides, Removal, Target, UninstallError,
 };
 use tokio::time::Instant;
 
@@ -82,24 +82,23 @@ impl Uninstall {
             .with_context(|| format!("failed to uninstall {namespace}/{daemonset}"))
     }
 
-    /// Removes the DaemonSet, or what an earlier one has left, and reports the nodes that were not cleaned.
+    /// Removes the DaemonSet, or what an earlier one has left, and reports the nodes that were not cleaned. Before
+    /// that, it warns of any other DaemonSet that an interrupted uninstallation has damaged.
     async fn uninstall(&self) -> Result<()> {
         let Self { namespace, daemonset, .. } = self;
         let cluster = Cluster::connect().await?;
-        match DaemonSet::warnings_about_others(&cluster, namespace, daemonset).await {
-            // Older versions of the Helm chart do not give the hook enough permissions. Failing would block `helm
-            // uninstall`, so only warn. The error ends with advice to run the command, which the warning continues.
-            Err(error @ UninstallError::Rejected { code: 403, .. })
-                if self.is_helm_pre_delete_hook() =>
-            {
-                output::warning(&format!("{error} outside Helm, to clean up the nodes"));
-                return Ok(());
-            }
-            warnings => {
-                for warning in warnings? {
-                    output::warning(&warning);
-                }
-            }
+
+        let warnings = DaemonSet::warnings_about_others(&cluster, namespace, daemonset).await;
+        if let Err(error @ UninstallError::Rejected { code: 403, .. }) = &warnings
+            && self.is_helm_pre_delete_hook()
+        {
+            // Older versions of the Helm chart give their hook too few permissions. Failing would block `helm
+            // uninstall`, so only warn. The error's text ends with the advice to run this command.
+            output::warning(&format!("{error} outside Helm, to clean up the nodes"));
+            return Ok(());
+        }
+        for warning in warnings? {
+            output::warning(&warning);
         }
 
         let agents = DaemonSet::read(&cluster, namespace, daemonset, &self.overrides()).await?;
@@ -108,7 +107,7 @@ impl Uninstall {
                 self.prepare_for_helm(&cluster, agents).await?
             }
             Some(agents) => self.remove(&cluster, agents).await?,
-            None => self.resume(&cluster).await?,
+            None => self.clean_after_deleted(&cluster).await?,
         };
         self.report(&failures)
     }
@@ -126,45 +125,59 @@ impl Uninstall {
             return Ok(Failures::new());
         }
 
-        // Agents need their permissions to leave tidily, and Helm deletes those at once.
+        // Remove the agents before Helm deletes their RBAC objects, which they need to shut down cleanly.
         if !agents.may_hold_control_plane() {
             return self.remove(cluster, agents).await;
         }
 
-        // Leave the deletion to Helm. The removal is only recorded in the cluster; `finish` keeps that record if a node
-        // has no standby Pod, so that a later run can clean it.
+        // Helm deletes the DaemonSet later. `Removal` stores a record of this uninstallation in the cluster. If a node
+        // has no standby Pod, `finish` keeps that record, so that a later run can clean the node.
         let removal = Removal::begin(cluster, &[agents.target().clone()]).await?;
         let failures = self.start_standby_pods(&agents).await?;
         removal.finish(&failures).await?;
         Ok(failures)
     }
 
-    /// Deletes the DaemonSet, or waits for another tool to do so, and then cleans up the nodes.
+    /// Deletes the DaemonSet, or with `--wait-for-deletion` waits for another tool to do so, and then cleans up the
+    /// nodes. Returns those that were not cleaned.
     async fn remove(&self, cluster: &Cluster, agents: DaemonSet) -> Result<Failures> {
         let targets = [agents.target().clone()];
         agents.check_image(self.deadline()).await?;
 
-        if self.wait_for_deletion {
-            output::print(format!("waiting for the deletion of {}\n", self.daemonset))?;
-            agents.wait_for_deletion(self.deadline()).await?;
-            return self.clean(Removal::begin(cluster, &targets).await?, &targets).await;
+        if !self.wait_for_deletion {
+            return self.delete_and_clean(cluster, agents, &targets).await;
         }
 
+        output::print(format!("waiting for the deletion of {}\n", self.daemonset))?;
+        agents.wait_for_deletion(self.deadline()).await?;
         let removal = Removal::begin(cluster, &targets).await?;
+        self.clean(removal, &targets).await
+    }
 
-        // Deleting agents that hold the API server's VIP may cut this command off. Standby Pods then clean up alone.
+    /// Deletes the DaemonSet, cleans up the nodes, and returns those that were not cleaned.
+    ///
+    /// If the agents may hold the API server's VIP, deleting them can cut this command off from the cluster. A standby
+    /// Pod is then started on each node first, which can clean up without the API server.
+    async fn delete_and_clean(
+        &self,
+        cluster: &Cluster,
+        agents: DaemonSet,
+        targets: &[Target],
+    ) -> Result<Failures> {
+        let removal = Removal::begin(cluster, targets).await?;
+
         let mut nodes_without_standby = None;
         if agents.may_hold_control_plane() {
             nodes_without_standby = Some(self.start_standby_pods(&agents).await?);
         }
 
+        // With this deadline, `delete` does not wait for the DaemonSet to disappear.
         agents.delete(Instant::now()).await?;
         output::print(format!("deleted the DaemonSet {}\n", self.daemonset))?;
 
-        let result = self.clean(removal, &targets).await;
+        let result = self.clean(removal, targets).await;
         if let Some(failures) = nodes_without_standby
-            && let Err(error) = &result
-            && let Some(UninstallError::Unreachable { .. }) = error.downcast_ref()
+            && result.as_ref().is_err_and(is_api_server_unreachable)
         {
             output::warning(
                 "the API server no longer answers, so the standby Pods clean up without \
@@ -176,16 +189,18 @@ impl Uninstall {
     }
 
     /// Cleans up after a DaemonSet that is already gone.
-    async fn resume(&self, cluster: &Cluster) -> Result<Failures> {
+    async fn clean_after_deleted(&self, cluster: &Cluster) -> Result<Failures> {
         let Self { namespace, daemonset, .. } = self;
         let overrides = self.overrides();
         let targets =
             Target::for_deleted(cluster, namespace, daemonset, DEFAULT_IMAGE, &overrides).await?;
 
         output::print(format!("there is no DaemonSet {daemonset}; looking for what it left\n"))?;
-        let failures = self.clean(Removal::begin(cluster, &targets).await?, &targets).await?;
+        let removal = Removal::begin(cluster, &targets).await?;
+        let failures = self.clean(removal, &targets).await?;
 
-        // A mistyped name looks the same as a repeated command, which must succeed.
+        // The name may be mistyped. That is only a warning, because it looks like a repeated command, which must
+        // succeed.
         for other in DaemonSet::installed(cluster).await? {
             output::warning(&format!(
                 "there was no DaemonSet {daemonset}, and another one is still installed; if you \
@@ -202,7 +217,8 @@ impl Uninstall {
         Ok(nodes.into_iter().map(|node| (node, "it runs no standby Pod".to_owned())).collect())
     }
 
-    /// Cleans up each target's nodes and prints the progress. Returns the nodes where that has failed.
+    /// Cleans up the nodes of each target (an agent instance), prints the progress, and ends the `removal`. Returns the
+    /// nodes where the cleanup has failed.
     async fn clean(&self, removal: Removal<'_>, targets: &[Target]) -> Result<Failures> {
         let mut failures = Failures::new();
         for target in targets {
@@ -214,19 +230,7 @@ impl Uninstall {
             ))?;
 
             let outcomes = removal.clean_nodes(target, self.deadline()).await?;
-            for (node, outcome) in &outcomes {
-                match outcome {
-                    Outcome::Cleaned => output::print(format!("{node}: clean\n"))?,
-                    Outcome::InUse(agent) => {
-                        output::print(format!(
-                            "{node}: skipped, since {agent} uses the instance\n"
-                        ))?;
-                    }
-                    Outcome::Failed(reason) => {
-                        failures.insert(node.clone(), reason.clone());
-                    }
-                }
-            }
+            record_outcomes(&outcomes, &mut failures)?;
 
             for line in removal.remove_leftovers(target, &outcomes).await? {
                 output::print(line + "\n")?;
@@ -281,6 +285,26 @@ impl Uninstall {
     }
 }
 
+/// Prints a line for each node that was cleaned or skipped, and adds the other nodes to `failures`.
+fn record_outcomes(outcomes: &Outcomes, failures: &mut Failures) -> Result<()> {
+    for (node, outcome) in outcomes {
+        match outcome {
+            Outcome::Cleaned => output::print(format!("{node}: clean\n"))?,
+            Outcome::InUse(agent) => {
+                output::print(format!("{node}: skipped, since {agent} uses the instance\n"))?;
+            }
+            Outcome::Failed(reason) => {
+                failures.insert(node.clone(), reason.clone());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_api_server_unreachable(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref::<UninstallError>(), Some(UninstallError::Unreachable { .. }))
+}
+
 /// Validates an argument as the name of a Kubernetes object.
 fn object_name(text: &str) -> Result<String> {
     let is_valid = text.split('.').all(|label| {
@@ -291,7 +315,7 @@ fn object_name(text: &str) -> Result<String> {
     Ok(text.to_owned())
 }
 
-/// Agents derive the names of their files in the same way.
+/// Parses an instance name into the form that agents use in the names of their files.
 fn instance_name(text: &str) -> Result<String> {
     ensure!(!text.is_empty(), "expected a name, like default");
     Ok(crate::instance::file_name(text))

@@ -54,7 +54,7 @@ pub(super) struct Agent {
 /// Go kube-vip's Pods can look exactly like ours.
 #[derive(Debug, thiserror::Error)]
 #[error("it runs Go kube-vip")]
-struct IsGo;
+struct RunsGoKubeVip;
 
 pub(super) struct Answers<T> {
     /// By `NODE/POD`.
@@ -93,24 +93,26 @@ impl Cluster {
         Ok(sample(agents))
     }
 
-    pub(super) fn query(&self, agents: &[Agent], words: &[&str]) -> Answers<String> {
-        self.collect(agents, &|agent| self.exec(agent, words))
+    pub(super) fn query(&self, agents: &[Agent], arguments: &[&str]) -> Answers<String> {
+        self.collect_answers(agents, &|agent| self.exec(agent, arguments))
     }
 
-    /// Runs `kube-vip` with the arguments `words` in the Pod of each agent, and parses its JSON output.
+    /// Runs `kube-vip` with `arguments` in the Pod of each agent, and parses its JSON output.
     pub(super) fn query_json<T: DeserializeOwned + Send>(
         &self,
         agents: &[Agent],
-        words: &[&str],
+        arguments: &[&str],
     ) -> Answers<T> {
-        let words = [words, &["--output=json"]].concat();
-        self.collect(agents, &|agent| Ok(serde_json::from_str(&self.exec(agent, &words)?)?))
+        let arguments = [arguments, &["--output=json"]].concat();
+        self.collect_answers(agents, &|agent| {
+            Ok(serde_json::from_str(&self.exec(agent, &arguments)?)?)
+        })
     }
 
     /// Fetches each agent's status in the brief form, which has all VIPs but few Services. Thousands of Services would
     /// take tens of megabytes per agent.
     pub(super) fn brief_statuses(&self, agents: &[Agent]) -> Answers<Status> {
-        self.collect(agents, &|agent| {
+        self.collect_answers(agents, &|agent| {
             let json = match self.exec(agent, &["status", "--output=json", "--brief"]) {
                 // An older agent does not know `--brief`.
                 Err(error) if error.to_string().contains("--brief") => {
@@ -124,38 +126,25 @@ impl Cluster {
 
     /// Calls `ask` for all agents in parallel, and collects the answers. Each error becomes a finding.
     ///
-    /// Pods that run Go kube-vip are skipped silently, unless there are no others.
-    fn collect<T: Send>(
+    /// Pods that run Go kube-vip, the older implementation, are skipped silently, unless there are no others.
+    fn collect_answers<T: Send>(
         &self,
         agents: &[Agent],
         ask: &(dyn Fn(&Agent) -> Result<T> + Sync),
     ) -> Answers<T> {
-        let (sender, results) = mpsc::channel();
-        thread::scope(|scope| {
-            let agents_per_thread = agents.len().div_ceil(PARALLELISM).max(1);
-            for share in agents.chunks(agents_per_thread) {
-                let sender = &sender;
-                scope.spawn(move || {
-                    for agent in share {
-                        let _ = sender.send((agent, ask(agent)));
-                    }
-                });
-            }
-        });
-
         let mut answers = Answers { values: BTreeMap::new(), failures: Vec::new() };
-        let mut go_pods = 0;
-        for (agent, result) in results.try_iter() {
+        let mut go_pod_count = 0;
+        for (agent, result) in ask_in_parallel(agents, ask) {
             match result {
                 Ok(value) => {
                     answers.values.insert(agent.label.clone(), value);
                 }
-                Err(error) if error.is::<IsGo>() => go_pods += 1,
+                Err(error) if error.is::<RunsGoKubeVip>() => go_pod_count += 1,
                 Err(error) => answers.failures.push(self.unanswered(agent, &error)),
             }
         }
 
-        if go_pods == agents.len() {
+        if go_pod_count == agents.len() {
             answers.failures.push(self.only_go_pods());
         }
         answers
@@ -179,11 +168,10 @@ impl Cluster {
         )
     }
 
-    /// Runs `kube-vip` with the arguments `words` in the agent's container, through `kubectl exec`, and returns its
-    /// output.
-    fn exec(&self, agent: &Agent, words: &[&str]) -> Result<String> {
+    /// Runs `kube-vip` with `arguments` in the agent's container, through `kubectl exec`, and returns its output.
+    fn exec(&self, agent: &Agent, arguments: &[&str]) -> Result<String> {
         let mut line =
-            [&["exec", &agent.pod, "--container", &agent.container, "--", "/kube-vip"], words]
+            [&["exec", &agent.pod, "--container", &agent.container, "--", "/kube-vip"], arguments]
                 .concat();
         if let Some(instance) = &agent.instance {
             line.extend(["--instance", instance]);
@@ -191,9 +179,9 @@ impl Cluster {
         self.kubectl(&line)
     }
 
-    /// Runs `kubectl` with the arguments `words`, and returns its standard output. Fails with [`IsGo`] if the command
-    /// has reached Go kube-vip.
-    fn kubectl(&self, words: &[&str]) -> Result<String> {
+    /// Runs `kubectl` with `arguments`, and returns its standard output. Fails with [`RunsGoKubeVip`] if the command
+    /// has reached Go kube-vip, the older implementation.
+    fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new("kubectl");
         command.arg(format!("--namespace={}", self.namespace()));
         if let Some(kubeconfig) = &self.kubeconfig {
@@ -204,21 +192,21 @@ impl Cluster {
         }
 
         let child = command
-            .args(words)
+            .args(arguments)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .context("failed to run kubectl; add it to PATH")?;
         let output = wait_with_timeout(child)?;
 
-        // This is how cobra, Go kube-vip's parser, refuses our commands.
+        // This is how Go kube-vip's argument parser refuses a subcommand that it does not have.
         if String::from_utf8_lossy(&output.stderr).contains("Error: unknown command") {
-            bail!(IsGo);
+            bail!(RunsGoKubeVip);
         }
 
         // `doctor` exits with an error when it finds problems, but its output is still the answer.
         let has_answer =
-            output.status.success() || (words.contains(&"doctor") && !output.stdout.is_empty());
+            output.status.success() || (arguments.contains(&"doctor") && !output.stdout.is_empty());
         ensure!(
             has_answer,
             "{}",
@@ -226,6 +214,27 @@ impl Cluster {
         );
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
+}
+
+/// Calls `ask` for each agent, on up to [`PARALLELISM`] threads. Returns the results in the order of their completion.
+fn ask_in_parallel<'a, T: Send>(
+    agents: &'a [Agent],
+    ask: &(dyn Fn(&Agent) -> Result<T> + Sync),
+) -> Vec<(&'a Agent, Result<T>)> {
+    let agents_per_thread = agents.len().div_ceil(PARALLELISM).max(1);
+    let (sender, results) = mpsc::channel();
+
+    thread::scope(|scope| {
+        for batch in agents.chunks(agents_per_thread) {
+            let sender = &sender;
+            scope.spawn(move || {
+                for agent in batch {
+                    let _ = sender.send((agent, ask(agent)));
+                }
+            });
+        }
+    });
+    results.try_iter().collect()
 }
 
 /// Waits for the child's output. Kills it and fails if that takes longer than [`TIMEOUT`].
@@ -241,8 +250,8 @@ fn wait_with_timeout(child: Child) -> Result<Output> {
     Ok(output?)
 }
 
-/// Chooses [`MAX_AGENTS`] agents. Up to half are unready. The rest are spread over the list, whose order often follows
-/// racks or node pools.
+/// Chooses [`MAX_AGENTS`] agents from a longer list. Unready agents come first, but fill at most half of the sample.
+/// The rest are picked at even steps in the order of their nodes' names, which often follows racks or node pools.
 fn sample(agents: Vec<Agent>) -> Vec<Agent> {
     let mut chosen = Vec::new();
     let mut others = Vec::new();
@@ -255,9 +264,9 @@ fn sample(agents: Vec<Agent>) -> Vec<Agent> {
     }
     others.sort_by(|a, b| a.label.cmp(&b.label));
 
-    let room = MAX_AGENTS - chosen.len();
-    let step = others.len() / room;
-    chosen.extend(others.into_iter().step_by(step).take(room));
+    let free_places = MAX_AGENTS - chosen.len();
+    let step = others.len() / free_places;
+    chosen.extend(others.into_iter().step_by(step).take(free_places));
     chosen
 }
 
@@ -269,10 +278,6 @@ fn agent(pod: &Value) -> Option<Agent> {
     let container = items(&pod["spec"]["containers"])
         .find(|container| is_kube_vip(&container["name"]) || is_kube_vip(&container["image"]))?;
 
-    // Pods on one node may share the directory of sockets. The liveness probe names each Pod's own.
-    let probe = items(&container["livenessProbe"]["exec"]["command"]);
-    let instance = probe.skip_while(|word| *word != "--instance").nth(1).and_then(Value::as_str);
-
     let name = pod["metadata"]["name"].as_str()?;
     let node = pod["spec"]["nodeName"].as_str().unwrap_or("unscheduled");
     let is_ready = items(&pod["status"]["conditions"])
@@ -283,8 +288,16 @@ fn agent(pod: &Value) -> Option<Agent> {
         label: format!("{node}/{name}"),
         pod: name.to_owned(),
         container: container["name"].as_str()?.to_owned(),
-        instance: instance.map(str::to_owned),
+        instance: instance_name(container).map(str::to_owned),
     })
+}
+
+/// The value of `--instance` in the container's liveness probe. It tells this Pod's agent from others on the same node,
+/// whose control sockets may be in the same directory.
+fn instance_name(container: &Value) -> Option<&str> {
+    let mut arguments = items(&container["livenessProbe"]["exec"]["command"]);
+    arguments.find(|argument| *argument == "--instance")?;
+    arguments.next()?.as_str()
 }
 
 fn is_kube_vip(name: &Value) -> bool {

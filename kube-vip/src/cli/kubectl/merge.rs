@@ -14,7 +14,8 @@ const MAX_NAMES: usize = 5;
 
 type Statuses = BTreeMap<String, Status>;
 
-/// For each VIP, the owners that agents name, each with the hosts that name it.
+/// Collects what the agents say about the owner of each VIP, as a map from VIP to owner to the hosts that name this
+/// owner.
 fn owner_claims(statuses: &Statuses) -> BTreeMap<IpAddr, BTreeMap<&str, Vec<&str>>> {
     let mut claims: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
     for status in statuses.values() {
@@ -96,43 +97,47 @@ pub(super) fn tables(statuses: &Statuses, style: Style) -> String {
 
 /// A table with one row for each agent.
 fn agent_table(statuses: &Statuses) -> Table {
-    let mut agents = Table::new(&["NODE/POD", "VERSION", "STATE", "DATA PLANE", "OWNED VIPS"]);
+    let mut table = Table::new(&["NODE/POD", "VERSION", "STATE", "DATA PLANE", "OWNED VIPS"]);
     for (agent, status) in statuses {
-        let active = status.data_plane.as_ref().map(|plane| plane.kind);
-        let plane = DataPlaneKind::ALL.into_iter().find(|(_, kind)| Some(*kind) == active);
         let owned_vips = status.vips.iter().filter(|vip| vip.owned).count();
-        agents.row([
+        table.row([
             Cell::plain(agent),
             Cell::plain(&status.version),
             if status.ready { ready("ready") } else { not_ready("not ready") },
-            Cell::plain(plane.map_or("-", |(name, _)| name)),
+            Cell::plain(data_plane_name(status).unwrap_or("-")),
             Cell::right(&owned_vips),
         ]);
     }
-    agents
+    table
+}
+
+fn data_plane_name(status: &Status) -> Option<&'static str> {
+    let active = status.data_plane.as_ref()?.kind;
+    let (name, _) = DataPlaneKind::ALL.into_iter().find(|(_, kind)| *kind == active)?;
+    Some(name)
 }
 
 /// A table with one row for each VIP. If the agents disagree about its owner, all candidates are listed.
 fn vip_table(statuses: &Statuses) -> Table {
-    let mut services = BTreeMap::new();
+    let mut services_by_vip = BTreeMap::new();
     for service in statuses.values().flat_map(|status| &status.services) {
         for vip in &service.addresses {
-            services.insert(*vip, service);
+            services_by_vip.insert(*vip, service);
         }
     }
 
     let datapaths = datapaths(statuses);
-    let mut vips = Table::new(&["VIP", "OWNER", "SERVICE", "DATAPATH"]);
+    let mut table = Table::new(&["VIP", "OWNER", "SERVICE", "DATAPATH"]);
     for (vip, owners) in owner_claims(statuses) {
         let owners = Vec::from_iter(owners.into_keys()).join(" or ");
-        let service = match services.get(&vip) {
+        let service = match services_by_vip.get(&vip) {
             Some(service) => format!("{}/{}", service.namespace, service.name),
             None => "-".to_owned(),
         };
         let paths = datapaths.get(&service).map_or("-".to_owned(), |paths| paths.join(", "));
-        vips.row([vip.to_string(), owners, service, paths].map(Cell::plain));
+        table.row([vip.to_string(), owners, service, paths].map(Cell::plain));
     }
-    vips
+    table
 }
 
 #[cfg(test)]

@@ -99,7 +99,8 @@ impl Plugin {
         self.print(&merge::tables(&values, output::style()), &json!(values), failures)
     }
 
-    /// Runs `doctor` for a Service on all agents, and prints the report with the most severe finding.
+    /// Runs `doctor` for a Service on all agents, and prints the report with the most severe finding. If no agent
+    /// answers, prints their errors instead.
     fn diagnose_service(&self, agents: &[Agent], service: &str) -> Result<()> {
         // One report is enough, because an agent includes the probes of its peers. All agents are asked because only
         // the node of a Pod has counted that Pod's failed connections.
@@ -111,7 +112,8 @@ impl Plugin {
             let top_severity = report.findings.first().map(|finding| finding.severity);
             (top_severity.is_none(), top_severity)
         });
-        worst.unwrap_or(Report { steps: Vec::new(), findings: failures }).print(self.output)
+        let report = worst.unwrap_or(Report { steps: Vec::new(), findings: failures });
+        report.print(self.output)
     }
 
     /// Runs `doctor` on all agents, and prints their merged findings with any disagreement about VIP owners.
@@ -123,14 +125,14 @@ impl Plugin {
         Report { steps: Vec::new(), findings: Condition::rank(failures) }.print(self.output)
     }
 
-    /// Runs `explain` with the arguments `words` on all agents, and prints each one's answer.
-    fn explain(&self, agents: &[Agent], words: &[&str]) -> Result<()> {
+    /// Runs `explain` with these `arguments` on all agents, and prints each one's answer.
+    fn explain(&self, agents: &[Agent], arguments: &[&str]) -> Result<()> {
         if matches!(self.output, Format::Json) {
-            let Answers { values, failures } = self.cluster.query_json::<Value>(agents, words);
+            let Answers { values, failures } = self.cluster.query_json::<Value>(agents, arguments);
             return self.print("", &json!(values), failures);
         }
 
-        let Answers { values, failures } = self.cluster.query(agents, words);
+        let Answers { values, failures } = self.cluster.query(agents, arguments);
         let mut text = String::new();
         for explanation in values.values() {
             for line in explanation.lines() {

@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use anyhow::ensure;
 
+use super::flags::enable_flag;
 use super::output;
 use crate::manifest::{self, DEFAULT_IMAGE, Feature, Options, Rbac, to_yaml};
 use crate::settings::{self, Flags, Origin, Settings};
@@ -185,22 +186,38 @@ impl Manifest {
                 let settings = common.settings(load)?;
                 vec![common.pod(&settings)?]
             }
-            Action::Daemonset(daemonset) => {
-                let Daemonset { taint, common } = *daemonset;
-                let settings = common.settings(load)?;
-                let mut agents = manifest::daemonset(&settings, &common.options(), taint)?;
-                manifest::mount_host_paths(&mut agents, &common.host_paths(&settings));
-                vec![agents]
-            }
-            Action::Rbac(args) => {
-                let settings = valid(load(&args.common.flags))?;
-                let RbacArgs { role, rolebinding: role_binding, features, common } = *args;
-                // A manifest without BPF is meant for Go kube-vip, which needs other permissions.
-                let of_old = common.no_bpf;
-                manifest::rbac(&settings, &Rbac { role, role_binding, features, of_old })
-            }
+            Action::Daemonset(daemonset) => vec![daemonset.document(load)?],
+            Action::Rbac(rbac) => rbac.documents(load)?,
         };
         Ok(to_yaml(&documents))
+    }
+}
+
+impl Daemonset {
+    /// Builds the DaemonSet, with the host paths that it must mount. `load` resolves the flags to effective settings.
+    fn document(&self, load: impl Fn(&Flags) -> Settings) -> anyhow::Result<serde_json::Value> {
+        let Self { taint, common } = self;
+        let settings = common.settings(load)?;
+
+        let mut daemon_set = manifest::daemonset(&settings, &common.options(), *taint)?;
+        manifest::mount_host_paths(&mut daemon_set, &common.host_paths(&settings));
+        Ok(daemon_set)
+    }
+}
+
+impl RbacArgs {
+    /// Builds the RBAC objects. `load` resolves the flags to effective settings.
+    fn documents(
+        self,
+        load: impl Fn(&Flags) -> Settings,
+    ) -> anyhow::Result<Vec<serde_json::Value>> {
+        let Self { role, rolebinding: role_binding, features, common } = self;
+        let settings = valid(load(&common.flags))?;
+
+        // A manifest with `--noBPF` must also work with Go kube-vip, which needs other permissions.
+        let for_go_kube_vip = common.no_bpf;
+        let rbac = Rbac { role, role_binding, features, of_old: for_go_kube_vip };
+        Ok(manifest::rbac(&settings, &rbac))
     }
 }
 
@@ -226,15 +243,15 @@ impl Install {
         let mut flags = self.flags_with_defaults(&user_settings);
         let settings = load(&flags);
         settings.manager().map_err(|problems| output::report_problems(&problems))?;
-        warn_of_input(&settings);
+        warn_of_ignored_or_exposed_settings(&settings);
 
         let options = Options { in_cluster: true, ..self.common.options() };
         let mut documents = if self.narrow_roles {
             manifest::install_narrow(&settings, &options, &pools)?
         } else {
-            // The roles allow more than the settings need: a pool that is later limited to some nodes makes the agents
-            // use per-Service Leases.
-            flags.0.push(("perServiceElectionOnDemand".to_owned(), "true".to_owned()));
+            // The RBAC rules also permit a Lease for each Service, although these settings may not need that yet. The
+            // agents start to use such Leases when a pool is later limited to some nodes.
+            enable_flag(&mut flags, "perServiceElectionOnDemand");
             let settings_for_rbac = load(&flags);
             manifest::install((&settings, &settings_for_rbac), &options, &pools)?
         };
@@ -262,26 +279,24 @@ impl Install {
         Ok(pools)
     }
 
-    /// Returns the user's flags plus the defaults of `manifest install`, for those settings that the user has not
-    /// `given`.
-    fn flags_with_defaults(&self, given: &Settings) -> Flags {
+    /// Returns the user's flags, plus the defaults of `manifest install` for the settings that the user has not set.
+    fn flags_with_defaults(&self, user_settings: &Settings) -> Flags {
         let mut defaults =
             vec![("svc_enable", true), ("pools_enable", true), ("svc_takeover", false)];
-        let other_modes = ["bgp_enable", "vip_routingtable", "vip_wireguard"];
-        if !other_modes.iter().any(|mode| given.is_on(mode)) {
+        let alternatives_to_arp = ["bgp_enable", "vip_routingtable", "vip_wireguard"];
+        if !alternatives_to_arp.iter().any(|mode| user_settings.is_on(mode)) {
             defaults.push(("vip_arp", true));
         }
 
-        let mut flags = self.common.flags.clone();
+        let Flags(mut flags) = self.common.flags.clone();
         for (name, default) in defaults {
-            let value = given.value(name);
-            if value.origin == Origin::Default
-                && let Some(flag) = value.setting.flag
-            {
-                flags.0.push((flag.to_owned(), default.to_string()));
+            let value = user_settings.value(name);
+            let is_unset = value.origin == Origin::Default;
+            if is_unset && let Some(flag) = value.setting.flag {
+                flags.push((flag.to_owned(), default.to_string()));
             }
         }
-        flags
+        Flags(flags)
     }
 }
 
@@ -296,7 +311,7 @@ impl Kubeadm {
             KubeadmPhase::Init(mut common) => {
                 // With Raft, the first node must bootstrap the cluster.
                 if load(&common.flags).text("vip_leaderelectiontype") == "raft" {
-                    common.flags.0.push(("startAsLeader".to_owned(), "true".to_owned()));
+                    enable_flag(&mut common.flags, "startAsLeader");
                 }
                 *common
             }
@@ -328,7 +343,7 @@ impl Common {
         let kubeconfig = Path::new(settings.text("k8s_config_file"));
         match fs::read_to_string(kubeconfig) {
             Ok(text) => paths.extend(manifest::kubeconfig_files(kubeconfig, &text)),
-            // kubeadm writes it later, with embedded certificates.
+            // kubeadm writes the kubeconfig later, with embedded certificates that need no mount.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => output::warning(&format!(
                 "failed to read {}: {error}; if it refers to other files, pass each with --mount",
@@ -348,8 +363,8 @@ impl Common {
     fn settings(&self, load: impl Fn(&Flags) -> Settings) -> anyhow::Result<Settings> {
         let settings = valid(load(&self.flags))?;
         ensure!(has_address(&settings) || !settings.is_on("cp_enable"), NO_ADDRESS);
-        warn_of_input(&settings);
-        warn_of_problems(&settings);
+        warn_of_ignored_or_exposed_settings(&settings);
+        warn_of_startup_errors(&settings);
         Ok(settings)
     }
 }
@@ -369,7 +384,7 @@ fn valid(settings: Settings) -> anyhow::Result<Settings> {
 }
 
 /// Warns of settings that the manifest ignores, and of a secret that it would expose.
-fn warn_of_input(settings: &Settings) {
+fn warn_of_ignored_or_exposed_settings(settings: &Settings) {
     for notice in &settings.notices {
         output::warning(notice);
     }
@@ -391,7 +406,7 @@ fn warn_of_input(settings: &Settings) {
 }
 
 /// Prints startup errors as warnings, because the manifest may be meant for Go kube-vip.
-fn warn_of_problems(settings: &Settings) {
+fn warn_of_startup_errors(settings: &Settings) {
     for problem in settings.manager().err().unwrap_or_default() {
         output::warning(&format!("kube-vip would not start with these settings: {problem}"));
     }

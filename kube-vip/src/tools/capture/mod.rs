@@ -5,7 +5,8 @@ pub(crate) mod pcapng;
 use std::net::{IpAddr, SocketAddr};
 
 use etherparse::{
-    ArpOperation, ArpPacketSlice, IpNumber, LaxNetSlice, LaxSlicedPacket, TcpSlice, TransportSlice,
+    ArpOperation, ArpPacketSlice, Icmpv6Slice, IpNumber, LaxNetSlice, LaxSlicedPacket, TcpSlice,
+    TransportSlice,
 };
 use kube_vip_common::capture::{CapturedFrame, CapturedPacket};
 use kube_vip_common::stats::Reason;
@@ -13,10 +14,10 @@ use kube_vip_common::stats::Reason;
 use crate::view::Mac;
 
 /// `enum xdp_action` in include/uapi/linux/bpf.h.
-const DROP: u32 = 1;
-const PASS: u32 = 2;
+const XDP_DROP: u32 = 1;
+const XDP_PASS: u32 = 2;
 /// Neighbour solicitation and advertisement (RFC 4861 §4.3, §4.4).
-const DISCOVERY: [u8; 2] = [135, 136];
+const NEIGHBOUR_DISCOVERY_TYPES: [u8; 2] = [135, 136];
 
 /// A frame's headers.
 #[derive(Default)]
@@ -24,6 +25,20 @@ struct Summary {
     text: String,
     addresses: Vec<IpAddr>,
     ports: Vec<u16>,
+}
+
+impl Summary {
+    fn new(text: String, source: IpAddr, destination: IpAddr) -> Self {
+        Self { text, addresses: vec![source, destination], ports: Vec::new() }
+    }
+
+    fn with_ports(text: String, source: SocketAddr, destination: SocketAddr) -> Self {
+        Self {
+            text,
+            addresses: vec![source.ip(), destination.ip()],
+            ports: vec![source.port(), destination.port()],
+        }
+    }
 }
 
 pub(crate) struct Decoded<'a> {
@@ -45,22 +60,24 @@ impl<'a> Decoded<'a> {
     }
 
     pub(crate) fn headers(&self) -> &str {
-        &self.frames[0].text
+        let [before_rewriting, _] = &self.frames;
+        &before_rewriting.text
     }
 
     /// Describes what the data plane did with a captured packet: dropped, delivered or forwarded it, how it rewrote it,
     /// and which counters it raised.
     pub(crate) fn verdict(&self) -> String {
         let [before, after] = &self.frames;
-        // An Ethernet frame starts with its destination, and the second frame is the one after rewriting.
-        let next_hop = Mac(self.packet.frames[1].bytes.first_chunk().copied().unwrap_or_default());
+        let [_, rewritten_frame] = &self.packet.frames;
+        // An Ethernet frame starts with its destination MAC address.
+        let next_hop = Mac(rewritten_frame.bytes.first_chunk().copied().unwrap_or_default());
 
         let mut words = vec![match self.packet.action {
-            DROP => "dropped".to_owned(),
-            PASS => "delivered".to_owned(),
+            XDP_DROP => "dropped".to_owned(),
+            XDP_PASS => "delivered".to_owned(),
             _ => format!("sent to {next_hop}"),
         }];
-        if self.packet.action != DROP && before.text != after.text {
+        if self.packet.action != XDP_DROP && before.text != after.text {
             words.push(format!("as {}", after.text));
         }
 
@@ -88,7 +105,8 @@ fn decode(frame: &CapturedFrame) -> Summary {
     Summary { text: "undecodable frame".to_owned(), ..Summary::default() }
 }
 
-/// Describes a packet's headers in one line, and collects the addresses and ports that a filter can match.
+/// Describes a packet's headers in one line, and collects the addresses and ports that a filter can match. Returns
+/// `None` if the packet is neither IP nor ARP, or cannot be decoded.
 fn summarize(packet: &LaxSlicedPacket<'_>) -> Option<Summary> {
     let (from, to, payload): (IpAddr, IpAddr, _) = match packet.net.as_ref()? {
         LaxNetSlice::Ipv4(ip) => {
@@ -100,54 +118,60 @@ fn summarize(packet: &LaxSlicedPacket<'_>) -> Option<Summary> {
         LaxNetSlice::Arp(arp) => return summarize_arp(arp),
     };
 
-    let mut addresses = vec![from, to];
-    let mut ports = Vec::new();
-    let text = match &packet.transport {
+    let is_tunnel = [IpNumber::IPV4, IpNumber::IPV6].contains(&payload.ip_number);
+    let summary = match &packet.transport {
         Some(TransportSlice::Tcp(tcp)) => {
             let source = SocketAddr::new(from, tcp.source_port());
             let destination = SocketAddr::new(to, tcp.destination_port());
-            ports = vec![source.port(), destination.port()];
-            format!("tcp {source} > {destination} [{}]", tcp_flags(tcp))
+            let text = format!("tcp {source} > {destination} [{}]", tcp_flags(tcp));
+            Summary::with_ports(text, source, destination)
         }
         Some(TransportSlice::Udp(udp)) => {
             let source = SocketAddr::new(from, udp.source_port());
             let destination = SocketAddr::new(to, udp.destination_port());
-            ports = vec![source.port(), destination.port()];
-            format!("udp {source} > {destination}")
+            Summary::with_ports(format!("udp {source} > {destination}"), source, destination)
         }
-        Some(TransportSlice::Icmpv4(icmp)) => format!("icmp {from} > {to} type {}", icmp.type_u8()),
-        Some(TransportSlice::Icmpv6(icmp)) => {
-            // The target lets a filter for a VIP match the neighbour discovery for it.
-            if DISCOVERY.contains(&icmp.type_u8())
-                && let Some(target) = icmp.payload().first_chunk::<16>()
-            {
-                addresses.push(IpAddr::from(*target));
-            }
-            format!("icmpv6 {from} > {to} type {}", icmp.type_u8())
+        Some(TransportSlice::Icmpv4(icmp)) => {
+            Summary::new(format!("icmp {from} > {to} type {}", icmp.type_u8()), from, to)
         }
-        None if [IpNumber::IPV4, IpNumber::IPV6].contains(&payload.ip_number) => {
-            let inner = summarize(&LaxSlicedPacket::from_ip(payload.payload).ok()?)?;
-            addresses.extend(inner.addresses);
-            ports = inner.ports;
-            format!("tunnel {from} > {to}, {}", inner.text)
-        }
+        Some(TransportSlice::Icmpv6(icmp)) => summarize_icmpv6(icmp, from, to),
+        None if is_tunnel => summarize_tunnel(payload.payload, from, to)?,
         Some(TransportSlice::Igmp(_)) | None => {
-            format!("protocol {} {from} > {to}", payload.ip_number.0)
+            let IpNumber(protocol) = payload.ip_number;
+            Summary::new(format!("protocol {protocol} {from} > {to}"), from, to)
         }
     };
-    Some(Summary { text, addresses, ports })
+    Some(summary)
+}
+
+/// Describes an ICMPv6 message. For neighbour discovery, the addresses include its target, so that a filter for a VIP
+/// matches the messages about that VIP.
+fn summarize_icmpv6(icmp: &Icmpv6Slice<'_>, from: IpAddr, to: IpAddr) -> Summary {
+    let mut summary =
+        Summary::new(format!("icmpv6 {from} > {to} type {}", icmp.type_u8()), from, to);
+    if NEIGHBOUR_DISCOVERY_TYPES.contains(&icmp.type_u8())
+        && let Some(target) = icmp.payload().first_chunk::<16>()
+    {
+        summary.addresses.push(IpAddr::from(*target));
+    }
+    summary
+}
+
+/// Describes an IP-in-IP packet with the outer addresses `from` and `to`. A filter can match both packets' addresses.
+fn summarize_tunnel(inner_packet: &[u8], from: IpAddr, to: IpAddr) -> Option<Summary> {
+    let inner = summarize(&LaxSlicedPacket::from_ip(inner_packet).ok()?)?;
+
+    let mut summary = Summary::new(format!("tunnel {from} > {to}, {}", inner.text), from, to);
+    summary.addresses.extend(inner.addresses);
+    summary.ports = inner.ports;
+    Some(summary)
 }
 
 fn summarize_arp(arp: &ArpPacketSlice<'_>) -> Option<Summary> {
     let from = IpAddr::from(<[u8; 4]>::try_from(arp.sender_protocol_addr()).ok()?);
     let to = IpAddr::from(<[u8; 4]>::try_from(arp.target_protocol_addr()).ok()?);
     let kind = if arp.operation() == ArpOperation::REQUEST { "request" } else { "reply" };
-
-    Some(Summary {
-        text: format!("arp {kind} {from} > {to}"),
-        addresses: vec![from, to],
-        ports: Vec::new(),
-    })
+    Some(Summary::new(format!("arp {kind} {from} > {to}"), from, to))
 }
 
 /// The flags in tcpdump's notation.

@@ -4,6 +4,7 @@ mod running;
 pub(crate) mod standby;
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -30,6 +31,17 @@ pub struct Cleaned {
     pub failed: Vec<String>,
 }
 
+impl Cleaned {
+    /// Records an attempt to remove `resource`. A successful `result` tells whether there was anything to remove.
+    fn record(&mut self, resource: &str, result: Result<bool, impl Display>) {
+        match result {
+            Ok(true) => self.removed.push(resource.to_owned()),
+            Ok(false) => {}
+            Err(error) => self.failed.push(format!("{resource}: {error}")),
+        }
+    }
+}
+
 /// Lists the instances that have state on this host, including those of older versions.
 pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let mut names = dataplane::left_instances().context("failed to list pinned eBPF objects")?;
@@ -53,21 +65,23 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     }
     let links = links::snapshot().await.context("failed to list network interfaces")?;
 
-    // Remove the addresses before the eBPF programs. Without those, the kernel would answer for an address that another
-    // host owns.
-    let addresses = Addresses::new(instance).clear().await;
+    // Remove the addresses before the eBPF programs. Once the programs are gone, the kernel would answer for an
+    // address that another host owns.
+    let address_report = Addresses::new(instance).clear().await;
     remove_programs(instance, &links, &mut cleaned).await;
-    for held in addresses.removed {
+    for held in address_report.removed {
         cleaned.removed.push(format!("address {} of {}", held.address, held.interface));
     }
-    for error in addresses.errors {
+    for error in address_report.errors {
         cleaned.failed.push(format!("{:#}", anyhow::Error::from(error)));
     }
 
     remove_features(instance, &links, &mut cleaned).await;
 
-    // The rules block VIPs that this host does not own, so they too must outlast the addresses.
+    // The nftables rules block VIPs that this host does not own, so they too are removed after the addresses.
     remove_rules(instance, &mut cleaned);
+
+    // Undo the changes to sysctls and to the reserved ports.
     cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
     cleaned.removed.extend(dataplane::PortReservation::new(run_dir, instance).release());
 
@@ -82,16 +96,16 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
 fn lock_stopped_instance(run_dir: &Path, instance: &str) -> anyhow::Result<InstanceLock> {
     let lock = InstanceLock::acquire(run_dir, instance).map_err(|error| match error {
         LockError::InstanceTaken { holder, .. } => {
-            // Older agents wrote their container's PID into the lock file, not the host's.
-            let living = dataplane::living(instance).and_then(|living| living.pid);
-            Running::new(instance, living.or(holder.pid)).into()
+            // Prefer the PID that the eBPF maps show. Older agents wrote their container's PID into the lock file.
+            let pid_from_maps = dataplane::living(instance).and_then(|agent| agent.pid);
+            Running::new(instance, pid_from_maps.or(holder.pid)).into()
         }
         other => anyhow::Error::from(other),
     })?;
 
-    // An older or sandboxed agent may hold no lock that is visible here.
-    if let Some(living) = dataplane::living(instance) {
-        return Err(Running::new(instance, living.pid).into());
+    // An older or sandboxed agent may hold no lock that is visible here, but it still updates its eBPF maps.
+    if let Some(agent) = dataplane::living(instance) {
+        return Err(Running::new(instance, agent.pid).into());
     }
     Ok(lock)
 }
@@ -104,10 +118,10 @@ async fn remove_programs(instance: &str, links: &Links, cleaned: &mut Cleaned) {
 
     for ifindex in report.qdiscs {
         let link = links.iter().find(|(_, link)| link.index == ifindex);
-        let what = format!("clsact qdisc of {}", link.map_or("an interface", |(name, _)| name));
+        let resource = format!("clsact qdisc of {}", link.map_or("an interface", |(name, _)| name));
         match delete_clsact(ifindex).await {
-            Ok(()) => cleaned.removed.push(what),
-            Err(error) => cleaned.failed.push(format!("{what}: {error}")),
+            Ok(()) => cleaned.removed.push(resource),
+            Err(error) => cleaned.failed.push(format!("{resource}: {error}")),
         }
     }
 }
@@ -115,28 +129,17 @@ async fn remove_programs(instance: &str, links: &Links, cleaned: &mut Cleaned) {
 /// Runs each optional feature's cleanup, and records in `cleaned` what it has removed or failed to remove.
 async fn remove_features(instance: &str, links: &Links, cleaned: &mut Cleaned) {
     for feature in features::ALL {
-        let Some((what, removal)) = (feature.clean_up)(instance, links) else { continue };
-        match removal.await {
-            Ok(false) => {}
-            Ok(true) => cleaned.removed.push(what.to_owned()),
-            Err(error) => cleaned.failed.push(format!("{what}: {error:#}")),
-        }
+        let Some((resource, removal)) = (feature.clean_up)(instance, links) else { continue };
+        let result = removal.await.map_err(|error| format!("{error:#}"));
+        cleaned.record(resource, result);
     }
 }
 
 /// Removes the instance's nftables rules, and records the results in `cleaned`.
 fn remove_rules(instance: &str, cleaned: &mut Cleaned) {
-    match dataplane::remove_rules(instance) {
-        Ok(false) => {}
-        Ok(true) => cleaned.removed.push("nftables rules".to_owned()),
-        Err(error) => cleaned.failed.push(format!("nftables rules: {error}")),
-    }
-
-    match dataplane::DeliveryTables::new(instance).remove() {
-        Ok(false) => {}
-        Ok(true) => cleaned.removed.push("nftables rules for delivery".to_owned()),
-        Err(error) => cleaned.failed.push(format!("nftables rules for delivery: {error}")),
-    }
+    cleaned.record("nftables rules", dataplane::remove_rules(instance));
+    cleaned
+        .record("nftables rules for delivery", dataplane::DeliveryTables::new(instance).remove());
 }
 
 /// Removes the instance's sockets, locks and saved state from `run_dir`, and records each result in `cleaned`.

@@ -34,7 +34,7 @@ impl Running {
 
 impl fmt::Display for Running {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // `kube-vip uninstall` looks for these words.
+        // `kube-vip uninstall` recognises this error by its wording.
         write!(f, "instance {:?} is already running on this host", self.instance)?;
         match self.pid {
             Some(pid) => write!(f, " (pid {pid})")?,
@@ -56,38 +56,47 @@ impl fmt::Display for Running {
     }
 }
 
-/// Identifies the supervisor from the contents of `/proc/PID/cgroup`.
-fn supervisor(groups: &str) -> Supervisor {
-    let names: Vec<&str> = groups.lines().flat_map(|line| line.split('/')).collect();
-    if names.iter().any(|name| name.starts_with("kubepods")) {
+/// Identifies what has started a process, from the contents of its `/proc/PID/cgroup`: the kubelet, a container runtime
+/// or a systemd unit.
+fn supervisor(cgroups: &str) -> Supervisor {
+    let components: Vec<&str> = cgroups.lines().flat_map(|line| line.split('/')).collect();
+    if components.iter().any(|component| component.starts_with("kubepods")) {
         return Supervisor::Kubelet;
     }
-
-    // Under systemd, a container is in `docker-ID.scope` or `libpod-ID.scope`.
-    for (program, prefix) in [("docker", "docker-"), ("podman", "libpod-")] {
-        let id = names.iter().find_map(|name| name.strip_prefix(prefix)?.strip_suffix(".scope"));
-        if let Some(id) = id {
-            return Supervisor::Container(program, short(id));
-        }
+    if let Some(container) = find_container(&components) {
+        return container;
     }
 
-    // Without systemd, Docker uses `docker/ID`.
-    for pair in names.windows(2) {
-        if let ["docker", id] = pair {
-            return Supervisor::Container("docker", short(id));
-        }
-    }
-
-    for line in groups.lines() {
-        let last_name = line.rsplit('/').next().unwrap_or_default();
-        if let Some(unit) = last_name.strip_suffix(".service") {
+    for line in cgroups.lines() {
+        let last_component = line.rsplit('/').next().unwrap_or_default();
+        if let Some(unit) = last_component.strip_suffix(".service") {
             return Supervisor::Unit(unit.to_owned());
         }
     }
     Supervisor::Unknown
 }
 
-fn short(id: &str) -> String {
+/// Recognises a Docker or Podman container by the `components` of its cgroup paths.
+fn find_container(components: &[&str]) -> Option<Supervisor> {
+    // Under systemd, a container is in `docker-ID.scope` or `libpod-ID.scope`.
+    for (program, prefix) in [("docker", "docker-"), ("podman", "libpod-")] {
+        let id =
+            components.iter().find_map(|name| name.strip_prefix(prefix)?.strip_suffix(".scope"));
+        if let Some(id) = id {
+            return Some(Supervisor::Container(program, short_id(id)));
+        }
+    }
+
+    // Without systemd, Docker uses `docker/ID`.
+    for pair in components.windows(2) {
+        if let ["docker", id] = pair {
+            return Some(Supervisor::Container("docker", short_id(id)));
+        }
+    }
+    None
+}
+
+fn short_id(id: &str) -> String {
     id.chars().take(12).collect()
 }
 

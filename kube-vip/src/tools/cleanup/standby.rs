@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Cleaned, Running};
+use super::{Cleaned, Running, run as clean_up};
 
 const LIFETIME: Duration = Duration::from_mins(15);
 
@@ -23,40 +23,42 @@ const MIN_OUTAGE: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits until the DaemonSet is deleted, and then cleans up this node.
+/// Runs in a standby Pod of `kube-vip uninstall`: waits until the agents' DaemonSet is deleted, and then cleans up this
+/// node. Fails if that does not happen within [`LIFETIME`].
 ///
-/// The kubelet normally signals the deletion with SIGTERM. It cannot if the API server has gone away with the VIP, so
-/// an outage of `api_server` triggers the cleanup too.
+/// The kubelet normally signals the deletion by sending SIGTERM to this Pod. It cannot if the API server has gone away
+/// with the VIP, so an outage of `api_server` triggers the cleanup too.
 pub(crate) async fn run(
     run_dir: &Path,
     instance: &str,
     api_server: Option<&str>,
 ) -> Result<Cleaned> {
-    let mut deletion = signal(SignalKind::terminate()).context("failed to handle SIGTERM")?;
+    let mut sigterm = signal(SignalKind::terminate()).context("failed to handle SIGTERM")?;
     let original_start_time = agent_start_time(run_dir, instance);
 
     let expiry = Instant::now() + LIFETIME;
     loop {
         tokio::select! {
-            _ = deletion.recv() => break,
-            () = outage(api_server) => {}
+            _ = sigterm.recv() => break,
+            () = wait_for_outage(api_server) => {}
             () = sleep_until(expiry) => {
                 bail!("the DaemonSet was not deleted within {LIFETIME:?}; repeat `kube-vip uninstall`");
             }
         }
 
         // The API server is gone. If the agent still runs, the wait begins again.
-        let result = super::run(run_dir, instance).await;
+        let result = clean_up(run_dir, instance).await;
         if !failed_because_agent_runs(&result) {
             return result;
         }
     }
 
-    // This Pod is being deleted, so the agent should exit soon.
+    // SIGTERM has arrived, so the DaemonSet is being deleted and the agent should exit soon.
     clean_after_exit(run_dir, instance, original_start_time).await
 }
 
-/// Cleans up once the agent that started at `original_start_time` has exited. Gives up after the grace period.
+/// Retries the cleanup until the agent that started at `original_start_time` has exited. Returns the last attempt's
+/// error if another agent has started since, or when the Pod's grace period is over.
 async fn clean_after_exit(
     run_dir: &Path,
     instance: &str,
@@ -64,7 +66,7 @@ async fn clean_after_exit(
 ) -> Result<Cleaned> {
     let deadline = Instant::now() + STANDBY_GRACE_PERIOD;
     loop {
-        let result = super::run(run_dir, instance).await;
+        let result = clean_up(run_dir, instance).await;
 
         // A later agent may belong to a reinstallation, so its exit is not awaited.
         let start_time = agent_start_time(run_dir, instance);
@@ -88,7 +90,7 @@ fn agent_start_time(run_dir: &Path, instance: &str) -> Option<SystemTime> {
 
 /// Returns once the API server, having accepted connections before, has accepted none for [`MIN_OUTAGE`]. Never returns
 /// without an address.
-async fn outage(api_server: Option<&str>) {
+async fn wait_for_outage(api_server: Option<&str>) {
     let Some(address) = api_server else { return pending().await };
 
     let mut last_answer = None;

@@ -8,6 +8,7 @@ use futures_util::future::try_join_all;
 use kube_vip_kubernetes::Client;
 use kube_vip_kubernetes::client::{Access, is_ca_certificate_error};
 use kube_vip_kubernetes::inspect::{self, Permission};
+use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::Name;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -35,7 +36,14 @@ const SERVICE_STATUS: (&str, &str) = ("", "services/status");
 const ENDPOINT_SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
 const CONFIG_MAPS: (&str, &str) = ("", "configmaps");
 
-/// Checks the cluster through its API. An unreachable server or a missing permission hides all other findings.
+// The namespace and the object name of a permission that is not limited to one.
+const CLUSTER_WIDE: Option<&str> = None;
+const ANY_NAME: Option<&str> = None;
+
+/// Checks the cluster through its API: the agent's permissions, its Lease, the Nodes' addresses and competing load
+/// balancers. `is_running` tells whether the agent runs on this host.
+///
+/// An unreachable server or a missing permission is returned as the only finding.
 pub(super) async fn check(
     manager: &Manager,
     access: &Access,
@@ -47,32 +55,40 @@ pub(super) async fn check(
         Err(error) => return Ok(vec![api_unreachable(&error, manager, access, is_running)]),
     };
 
-    let leases = leases(manager)?;
-    if let Some(condition) = missing_permissions(&client, manager, &leases).await? {
+    let lease = main_lease(manager)?;
+    if let Some(condition) = missing_permissions(&client, manager, lease.as_ref()).await? {
         return Ok(vec![condition]);
     }
 
     let mut found = Vec::new();
-    // If another load balancer uses the Lease for Services, it is not kube-vip's fault that the Lease has no holder.
-    let is_services_lease_taken = TakenLeases::of(config).services;
-    let is_other_balancers_lease = manager.control_plane.is_none() && is_services_lease_taken;
-    if !is_other_balancers_lease {
-        found.extend(vacant_leases(&client, &leases, is_running).await?);
+    if let Some(lease) = &lease
+        && !is_lease_left_to_other_balancer(manager, config)
+    {
+        found.extend(vacant_lease(&client, lease, is_running).await?);
     }
     found.extend(nodes_with_vip(&client, manager).await?);
 
-    // If these agents write Service statuses, and do not share that work with MetalLB, nothing else may write them.
     if let Some(services) = &manager.services
-        && services.writes
-        && services.metallb.is_none()
+        && should_be_only_status_writer(services)
     {
         if is_running {
-            // Look for load balancers that take the class of a Service that these agents already serve.
+            // Look for load balancers that also handle a Service which these agents already serve.
             found.extend(find_latecomers(&client, access.installation(), config).await?);
         }
         found.extend(other_status_writers(&client, services, config).await?);
     }
     Ok(found)
+}
+
+/// Whether the agents' main Lease is the one for Services, and another load balancer needs it for itself. It is then
+/// not their fault if that Lease has no holder.
+fn is_lease_left_to_other_balancer(manager: &Manager, config: &Config) -> bool {
+    manager.control_plane.is_none() && TakenLeases::of(config).services
+}
+
+/// Whether the agents write the statuses of Services, and do not share that work with MetalLB.
+fn should_be_only_status_writer(services: &Services) -> bool {
+    services.writes && services.metallb.is_none()
 }
 
 /// The finding for an API server that cannot be reached, with the likeliest remedy. `is_running` tells whether the
@@ -101,11 +117,12 @@ fn api_unreachable(
 async fn missing_permissions(
     client: &Client,
     manager: &Manager,
-    leases: &[(String, String)],
+    lease: Option<&LeaseName>,
 ) -> Result<Option<Condition>> {
-    let needed = permissions(manager, leases);
-    let reviews: Vec<_> = needed.iter().map(|permission| is_covered(permission, client)).collect();
-    let granted = try_join_all(reviews).await?;
+    let needed = required_permissions(manager, lease);
+    let requests: Vec<_> =
+        needed.iter().map(|permission| has_permission(permission, client)).collect();
+    let granted = try_join_all(requests).await?;
 
     let mut missing = Vec::new();
     for (permission, is_granted) in needed.iter().zip(granted) {
@@ -117,39 +134,42 @@ async fn missing_permissions(
         return Ok(None);
     }
 
+    let evidence = format!("these credentials may not {}", missing.join(", "));
+    Ok(Some(Code::PermissionDenied.condition(HOST, evidence, rbac_remedy(manager))))
+}
+
+/// The shell command that grants the permissions for these settings.
+fn rbac_remedy(manager: &Manager) -> String {
     let flag = match &manager.services {
         Some(services) if services.metallb.is_some() => " --metallb",
         Some(services) if services.pools.is_some() => " --pools",
         _ => "",
     };
-    let mut fix = format!("kube-vip manifest rbac{flag} | kubectl apply -f -");
-    if manager.control_plane.is_some() {
-        fix.push_str("  # during kubeadm init, give the static Pod super-admin.conf instead");
-    }
 
-    let evidence = format!("these credentials may not {}", missing.join(", "));
-    Ok(Some(Code::PermissionDenied.condition(HOST, evidence, fix)))
+    let mut command = format!("kube-vip manifest rbac{flag} | kubectl apply -f -");
+    if manager.control_plane.is_some() {
+        command.push_str("  # during kubeadm init, give the static Pod super-admin.conf instead");
+    }
+    command
 }
 
-/// A finding for each of the `leases`, given as namespace and name, that has no live holder. It is an error only if the
-/// agent is running.
-async fn vacant_leases(
+/// The finding for a Lease that exists, but has no live holder. It is an error only if the agent is running.
+async fn vacant_lease(
     client: &Client,
-    leases: &[(String, String)],
+    lease: &LeaseName,
     is_running: bool,
-) -> Result<Vec<Condition>> {
-    let mut found = Vec::new();
-    for (namespace, name) in leases {
-        if inspect::is_vacant(client, namespace, name).await? {
-            let condition = Code::LeaseVacant.condition(
-                name,
-                format!("the Lease {namespace}/{name} has no live holder"),
-                "start an agent on a healthy node; `kubectl vip doctor` checks them all",
-            );
-            found.push(condition.error_if(is_running));
-        }
+) -> Result<Option<Condition>> {
+    let LeaseName { namespace, name } = lease;
+    if !inspect::is_vacant(client, namespace, name).await? {
+        return Ok(None);
     }
-    Ok(found)
+
+    let condition = Code::LeaseVacant.condition(
+        name,
+        format!("the Lease {namespace}/{name} has no live holder"),
+        "start an agent on a healthy node; `kubectl vip doctor` checks them all",
+    );
+    Ok(Some(condition.error_if(is_running)))
 }
 
 /// A finding for each control plane Node that has registered the VIP as its own address.
@@ -179,13 +199,13 @@ async fn other_status_writers(
         inspect::other_status_writers(client, services.namespace.as_deref(), serves).await?;
 
     let mut found = Vec::new();
-    for (writer, example) in writers {
-        if is_left(config, &example) {
+    for (writer, example_service) in writers {
+        if is_left_to_other_balancer(config, &example_service) {
             continue;
         }
         found.push(Code::OtherLoadBalancer.condition(
             &writer,
-            format!("{writer} last wrote the load balancer status of {example}"),
+            format!("{writer} last wrote the load balancer status of {example_service}"),
             "remove that load balancer (K3s: --disable servicelb), or give its Services a loadBalancerClass",
         ));
     }
@@ -193,7 +213,7 @@ async fn other_status_writers(
 }
 
 /// Whether the agent leaves the Service `NAMESPACE/NAME` to another load balancer, and says so itself.
-fn is_left(config: &Config, service: &str) -> bool {
+fn is_left_to_other_balancer(config: &Config, service: &str) -> bool {
     let Some((namespace, name)) = service.split_once('/') else { return false };
     config.services.get(&Name::new(namespace, name)).is_some_and(|service| service.is_left())
 }
@@ -208,23 +228,25 @@ pub(in crate::tools) async fn client(access: &Access) -> Result<Client> {
     timeout(API_TIMEOUT, attempt).await?
 }
 
-/// The namespace and name of the Lease that the agent always campaigns for, if any.
-fn leases(manager: &Manager) -> Result<Vec<(String, String)>> {
-    let lease = match (&manager.control_plane, &manager.services) {
-        (Some(plane), _) if plane.elected && plane.agreement == ElectionBackend::Lease => {
-            &plane.lease
+/// The Lease that the agent always competes for: that of the control plane, or without one, the Lease that all Services
+/// share. `None` if the election uses no such Lease.
+fn main_lease(manager: &Manager) -> Result<Option<LeaseName>> {
+    if let Some(control_plane) = &manager.control_plane {
+        if control_plane.elected && control_plane.agreement == ElectionBackend::Lease {
+            return lease_name(&control_plane.lease).map(Some);
         }
-        (None, Some(services)) if services.elected && !services.elect_each => &services.lease,
-        _ => return Ok(Vec::new()),
-    };
-
-    let lease = lease_name(lease)?;
-    Ok(vec![(lease.namespace, lease.name)])
+    } else if let Some(services) = &manager.services {
+        let has_lease_per_service = services.elect_each;
+        if services.elected && !has_lease_per_service {
+            return lease_name(&services.lease).map(Some);
+        }
+    }
+    Ok(None)
 }
 
 /// Whether these credentials have a permission. For EndpointSlices, the same permission on Endpoints is enough, because
 /// the agent falls back to those.
-async fn is_covered(permission: &Permission, client: &Client) -> Result<bool> {
+async fn has_permission(permission: &Permission, client: &Client) -> Result<bool> {
     let is_granted = permission.is_granted(client).await?;
     if is_granted || permission.resource != "endpointslices" {
         return Ok(is_granted);
@@ -240,41 +262,53 @@ async fn is_covered(permission: &Permission, client: &Client) -> Result<bool> {
     Ok(endpoints.is_granted(client).await?)
 }
 
-/// The RBAC permissions without which the agent cannot work with these settings. `leases` has the namespace and name of
-/// each Lease that it competes for.
-fn permissions(manager: &Manager, leases: &[(String, String)]) -> Vec<Permission> {
-    let mut all = Vec::new();
-    for (namespace, name) in leases {
-        let namespace = Some(namespace.as_str());
-        require(&mut all, &["get", "update"], LEASES, namespace, Some(name));
-        require(&mut all, &["create"], LEASES, namespace, None);
+/// The RBAC permissions without which the agent cannot work with these settings. `lease` is the Lease that it competes
+/// for, if any.
+fn required_permissions(manager: &Manager, lease: Option<&LeaseName>) -> Vec<Permission> {
+    let mut permissions = Vec::new();
+    if let Some(lease) = lease {
+        let namespace = Some(lease.namespace.as_str());
+        require(&mut permissions, &["get", "update"], LEASES, namespace, Some(&lease.name));
+        require(&mut permissions, &["create"], LEASES, namespace, ANY_NAME);
     }
+
     if manager.control_plane.as_ref().is_some_and(|plane| plane.balancer.is_some()) {
-        require(&mut all, &["list", "watch"], NODES, None, None);
+        require(&mut permissions, &["list", "watch"], NODES, CLUSTER_WIDE, ANY_NAME);
+    }
+    if let Some(services) = &manager.services {
+        permissions.extend(service_permissions(services));
+    }
+    permissions
+}
+
+/// The RBAC permissions that the agent needs to serve LoadBalancer Services with these `settings`.
+fn service_permissions(settings: &Services) -> Vec<Permission> {
+    let namespace = settings.namespace.as_deref();
+    let mut permissions = Vec::new();
+    require(&mut permissions, &["list", "watch"], SERVICES, namespace, ANY_NAME);
+    require(&mut permissions, &["list", "watch"], ENDPOINT_SLICES, namespace, ANY_NAME);
+
+    if settings.writes {
+        require(&mut permissions, &["update"], SERVICE_STATUS, namespace, ANY_NAME);
     }
 
-    let Some(services) = &manager.services else { return all };
-    let namespace = services.namespace.as_deref();
-    require(&mut all, &["list", "watch"], SERVICES, namespace, None);
-    require(&mut all, &["list", "watch"], ENDPOINT_SLICES, namespace, None);
-
-    if services.writes {
-        require(&mut all, &["update"], SERVICE_STATUS, namespace, None);
-    }
-    if let Some(pools) = &services.pools {
+    // The agent reads the address pools from a ConfigMap, and writes each allocated address to its Service.
+    if let Some(pools) = &settings.pools {
         require(
-            &mut all,
+            &mut permissions,
             &["list", "watch"],
             CONFIG_MAPS,
             Some(&pools.namespace),
             Some(&pools.name),
         );
-        require(&mut all, &["patch"], SERVICES, namespace, None);
+        require(&mut permissions, &["patch"], SERVICES, namespace, ANY_NAME);
     }
-    if services.elect_each {
-        require(&mut all, &["get", "create", "update"], LEASES, namespace, None);
+
+    let has_lease_per_service = settings.elect_each;
+    if has_lease_per_service {
+        require(&mut permissions, &["get", "create", "update"], LEASES, namespace, ANY_NAME);
     }
-    all
+    permissions
 }
 
 /// Adds a permission for each verb.
@@ -299,26 +333,29 @@ fn require(
 /// The findings become errors if it is valid for none of them, and has no other DNS name by which clients could reach
 /// the VIP.
 pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Vec<Condition>> {
-    let Some(plane) = &manager.control_plane else { return Ok(Vec::new()) };
+    let Some(control_plane) = &manager.control_plane else { return Ok(Vec::new()) };
     let own_address =
         config.local_peer.addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let server = SocketAddr::new(own_address, plane.port);
+    let server = SocketAddr::new(own_address, control_plane.port);
+
+    // The handshake accepts any certificate, so that its names can be checked afterwards.
     let tls_config = tls::Settings::new(Trust::Anybody).get().map_err(anyhow::Error::msg)?;
     let connector = TlsConnector::from(tls_config);
-    let names: Vec<String> =
-        plane.vips.iter().map(ToString::to_string).chain(plane.names.clone()).collect();
+
+    let mut names: Vec<String> = control_plane.vips.iter().map(ToString::to_string).collect();
+    names.extend(control_plane.names.clone());
 
     let mut found = Vec::new();
-    let mut has_alias = false;
+    let mut has_custom_name = false;
     for name in &names {
         if let Some(error) = name_error(&connector, server, name).await? {
-            has_alias |= presents_alias(&error, &config.local_peer.id);
+            has_custom_name |= may_have_custom_dns_name(&error, &config.local_peer.id);
             found.push(mismatch(server, name));
         }
     }
 
-    let clients_have_valid_name = found.len() < names.len() || has_alias;
-    if !clients_have_valid_name {
+    let all_names_failed = found.len() == names.len();
+    if all_names_failed && !has_custom_name {
         for finding in &mut found {
             finding.severity = Severity::Error;
         }
@@ -355,9 +392,10 @@ fn mismatch(server: SocketAddr, name: &str) -> Condition {
     )
 }
 
-/// Whether the certificate has a DNS name beyond those that installers always add. Clients may reach the VIP by it.
-fn presents_alias(error: &TlsError, host: &str) -> bool {
-    // Other errors do not list the certificate's names, so an alias cannot be ruled out.
+/// Whether the certificate that was rejected with `error` may have a DNS name beyond those that installers always add,
+/// such as the node's name `host`. Clients may reach the VIP by that other name.
+fn may_have_custom_dns_name(error: &TlsError, host: &str) -> bool {
+    // Other errors do not list the certificate's names, so a custom one cannot be ruled out.
     let TlsError::InvalidCertificate(NotValidForNameContext { presented, .. }) = error else {
         return true;
     };

@@ -20,15 +20,18 @@ use crate::status::steps::{Outcome, Step};
 use crate::status::{
     Code, Condition, HOST, ProxyStatus, Severity, Status, Topic, VipStatus, diagnosis,
 };
+use crate::text::words::abridge;
 use crate::view::Mac;
 
 /// The steps on a backend's host, in the order in which they are probed.
 const HOST_STEPS: [&str; 5] = ["forwarding", "route", "listener", "firewall", "reply path"];
-const FORWARDING: usize = 0;
-const ROUTE: usize = 1;
-const LISTENER: usize = 2;
-const FIREWALL: usize = 3;
-const REPLY: usize = 4;
+
+// Indices into `HOST_STEPS`.
+const FORWARDING_STEP: usize = 0;
+const ROUTE_STEP: usize = 1;
+const LISTENER_STEP: usize = 2;
+const FIREWALL_STEP: usize = 3;
+const REPLY_STEP: usize = 4;
 
 const MAX_LISTED: usize = 3;
 
@@ -67,18 +70,20 @@ pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Resul
     }
 
     let examination = Examination::run(subject, running, ports).await?;
-    for (vip, answer) in &examination.vip_answers {
-        if answer.is_none() {
+    for (vip, answering_mac) in &examination.vip_answers {
+        if answering_mac.is_none() {
             found.push(no_answer(subject, *vip));
         }
     }
 
     for port in &examination.ports {
         found.extend(no_backend(&inputs, *port));
-        for (backend, _) in examination.verdicts.of(*port) {
+        for (backend, _verdict) in examination.verdicts.of(*port) {
             found.extend(examination.finding(*port, backend));
         }
     }
+
+    // Add the failures among the backends that no agent has probed, and that this host has connected to instead.
     found.extend(examination.remote_probes.into_values().flatten());
     Ok(found)
 }
@@ -101,15 +106,17 @@ fn ports_by_priority(inputs: &Inputs) -> Vec<Port> {
     first_ports
 }
 
-/// The diagnostic steps to show for a userspace proxy: its problems, or else whether it listens. Its backends are not
-/// probed, and are judged only by their health checks.
+/// The lines of the doctor's report for a userspace proxy: its problems, or else whether it listens. Its backends are
+/// not probed, and are judged only by their health checks.
 fn proxy_steps(status: &Status, proxy: &ProxyStatus) -> Vec<Step> {
-    let mut outcomes =
-        Vec::from_iter(diagnosis::proxy(status, proxy).into_iter().map(Outcome::Finding));
-    if outcomes.is_empty() && proxy.listening {
-        outcomes.push(Outcome::Passed("listening".to_owned()));
-    } else if outcomes.is_empty() {
-        outcomes.push(Outcome::Skipped("only the VIP's owner listens".to_owned()));
+    let findings = diagnosis::proxy(status, proxy);
+    let mut outcomes: Vec<_> = findings.into_iter().map(Outcome::Finding).collect();
+    if outcomes.is_empty() {
+        outcomes.push(if proxy.listening {
+            Outcome::Passed("listening".to_owned())
+        } else {
+            Outcome::Skipped("only the VIP's owner listens".to_owned())
+        });
     }
 
     let port = Port::Tcp((proxy.address, proxy.port).into());
@@ -125,7 +132,6 @@ impl Examination {
         running: &Running,
         mut ports: Vec<Port>,
     ) -> anyhow::Result<Self> {
-        // Nothing listens behind the placeholder port of an address that only serves as a source for egress.
         ports.retain(|port| !is_egress_placeholder(subject, *port));
         ports.truncate(MAX_TARGETS);
 
@@ -134,16 +140,18 @@ impl Examination {
 
         let segments = segments_of_peer_vips(subject, running, &ports);
         let peer_vips = Vec::from_iter(segments.keys().copied());
-        let probes: Vec<_> = remote_backends
+        let pending_remote_probes: Vec<_> = remote_backends
             .iter()
             .map(|(port, backend)| probe_remotely(&inputs, *port, *backend))
             .collect();
+
         let (verdicts, remote_findings, neighbour_replies) = tokio::join!(
             running.connections.examine(ports.clone(), peers),
-            join_all(probes),
+            join_all(pending_remote_probes),
             spawn_blocking(move || duplicates::probe_all(&segments)),
         );
 
+        // A VIP that nobody has answered for gets an entry too, without a MAC address.
         let macs_by_vip = neighbour_replies??;
         let mut vip_answers = BTreeMap::new();
         for vip in peer_vips {
@@ -171,7 +179,7 @@ impl Examination {
         let finding = self.verdicts.finding(&self.inputs, port, backend)?;
 
         // Without a default route, a backend can reply only to clients on its own link. That is normal in a network
-        // without a router, so it is not worth a mere note.
+        // without a router, so this finding is dropped if it is only a note.
         let verdict = self.verdicts.verdict(port, backend);
         let lacks_default_route = verdict == Some(&Verdict::OnLinkOnly(Fault::NoDefaultRoute));
         if lacks_default_route && finding.severity == Severity::Note {
@@ -198,7 +206,8 @@ impl Examination {
         for address in addresses {
             if let Some(vip) = status.vips.iter().find(|vip| vip.address == address) {
                 steps.extend(self.address_steps(subject, status, vip, duplicates));
-                if steps.last().is_some_and(Step::fails) {
+                let vip_fails = steps.last().is_some_and(Step::fails);
+                if vip_fails {
                     continue;
                 }
             }
@@ -213,7 +222,8 @@ impl Examination {
         steps
     }
 
-    /// The steps for a VIP: whether it has an owner, and if so, whether it is announced.
+    /// The lines of the doctor's report for a VIP: whether it has an owner, and if so, whether it is announced.
+    /// `duplicates` has the findings about other hosts that answer for a VIP.
     fn address_steps(
         &self,
         subject: &Subject,
@@ -243,7 +253,8 @@ impl Examination {
         vec![step(&address, "owner", owner), step(&address, method, announcement)]
     }
 
-    /// Whether clients can find a VIP, by its route or by ARP or NDP. A conflict on the link takes precedence.
+    /// Judges whether clients can find a VIP, by its route or by ARP or NDP. A problem with the address itself, such as
+    /// a conflict on the link, takes precedence.
     fn announcement(
         &self,
         subject: &Subject,
@@ -251,33 +262,25 @@ impl Examination {
         vip: &VipStatus,
         duplicates: &[Condition],
     ) -> Outcome {
-        let address = vip.address;
-        let duplicates =
-            duplicates.iter().filter(|finding| finding.subject == address.to_string()).cloned();
-        let problems = duplicates
-            .chain(diagnosis::conflicts(status, vip))
-            .chain(super::host::outside_network(subject, address));
-        if let Some(finding) = problems.filter(|finding| finding.severity != Severity::Note).min() {
+        if let Some(finding) = worst_address_problem(subject, status, vip, duplicates) {
             return Outcome::Finding(finding);
         }
-
         if let Some(route) = &vip.route {
-            return match diagnosis::routers(status).into_iter().min() {
-                Some(finding) => Outcome::Finding(finding),
-                None if route.announced => {
-                    Outcome::Passed("this host announces a route".to_owned())
-                }
-                None => Outcome::Skipped("this host announces no route".to_owned()),
+            return route_outcome(status, route.announced);
+        }
+
+        // This host has sent an ARP or NDP probe only for the VIPs that another host on its link owns.
+        if let Some(answering_mac) = self.vip_answers.get(&vip.address) {
+            return match answering_mac {
+                Some(mac) => Outcome::Passed(format!("{mac} answers on {}", vip.interface)),
+                None => Outcome::Finding(no_answer(subject, vip.address)),
             };
         }
 
-        match self.vip_answers.get(&address) {
-            Some(Some(mac)) => Outcome::Passed(format!("{mac} answers on {}", vip.interface)),
-            Some(None) => Outcome::Finding(no_answer(subject, address)),
-            None if vip.owned => {
-                Outcome::Passed(format!("no other host answers on {}", vip.interface))
-            }
-            None => Outcome::Skipped("run this on the owner".to_owned()),
+        if vip.owned {
+            Outcome::Passed(format!("no other host answers on {}", vip.interface))
+        } else {
+            Outcome::Skipped("run this on the owner".to_owned())
         }
     }
 
@@ -292,24 +295,21 @@ impl Examination {
             }
         }
 
-        let (address, number, protocol) = port.key();
-        let frontends = status.frontends.iter().filter(|frontend| {
-            frontend.address == address
-                && frontend.port == number
-                && frontend.protocol == protocol.name()
-        });
-        let unhealthy =
-            frontends.flat_map(diagnosis::unhealthy).chain(no_backend(&self.inputs, port));
-        results.outcomes[LISTENER].extend(unhealthy.map(Outcome::Finding));
-
-        if let Some(finding) = running.blocked_replies.get(&address) {
-            results.outcomes[REPLY].push(Outcome::Finding(finding.clone()));
+        for finding in unhealthy_backends(status, port) {
+            results.add_finding(LISTENER_STEP, finding);
+        }
+        if let Some(finding) = no_backend(&self.inputs, port) {
+            results.add_finding(LISTENER_STEP, finding);
+        }
+        if let Some(finding) = running.blocked_replies.get(&port.address().ip()) {
+            results.add_finding(REPLY_STEP, finding.clone());
         }
         results.into_steps(port)
     }
 
     /// Adds an agent's probe result for one backend to `results`. The backend is listed under each of the
-    /// [`HOST_STEPS`] that it has passed, and its finding, if any, under the step at which it has stopped.
+    /// [`HOST_STEPS`] that it has passed, and its finding under the step at which it has stopped. If it has stopped
+    /// early without a finding, it is listed as not traced.
     fn add_verdict(
         &self,
         results: &mut PortResults,
@@ -317,23 +317,25 @@ impl Examination {
         backend: &Backend,
         verdict: &Verdict,
     ) {
-        let mut label = self.label(port, backend);
+        let label = self.label(port, backend);
+        // A "backend" that only stands for a host's NAT rules has no steps before the firewall.
+        let first_step =
+            if backend.route == Route::Proxy { FIREWALL_STEP } else { FORWARDING_STEP };
         let stopped_at = first_step_not_passed(port, backend, verdict);
-        let first_step = if backend.route == Route::Proxy { FIREWALL } else { FORWARDING };
-        for (step, passed) in
-            results.passed.iter_mut().enumerate().take(stopped_at).skip(first_step)
-        {
-            if step == REPLY && matches!(verdict, Verdict::OnLinkOnly(_)) {
-                label += " (to the link only)";
+
+        for step in first_step..stopped_at {
+            if step == REPLY_STEP && matches!(verdict, Verdict::OnLinkOnly(_)) {
+                results.add_passed(step, format!("{label} (to the link only)"));
+            } else {
+                results.add_passed(step, label.clone());
             }
-            passed.push(label.clone());
         }
 
-        let traceable_steps = if port.is_udp() { REPLY } else { HOST_STEPS.len() };
+        // Replies are never traced for UDP, so that is not worth mentioning.
+        let traceable_steps = if port.is_udp() { REPLY_STEP } else { HOST_STEPS.len() };
         if let Some(finding) = self.finding(port, backend.address) {
-            // A backend that has passed every step can still have a finding.
-            let step = stopped_at.min(REPLY);
-            results.outcomes[step].push(Outcome::Finding(finding));
+            // A backend that has passed every step can still have a finding, which goes under the last step.
+            results.add_finding(stopped_at.min(REPLY_STEP), finding);
         } else if stopped_at < traceable_steps {
             results.untraced.push(label);
         }
@@ -343,20 +345,21 @@ impl Examination {
     /// whether it listens.
     fn add_remote_probe(&self, results: &mut PortResults, port: Port, backend: &Backend) {
         let label = self.label(port, backend);
-        // An entry means that this host has probed the backend, and holds a finding if that has failed.
-        match self.remote_probes.get(&(port, backend.address)) {
-            Some(Some(finding)) => {
-                results.outcomes[LISTENER].push(Outcome::Finding(finding.clone()));
-            }
-            Some(None) => {
-                results.passed[LISTENER].push(label.clone());
-                results.untraced.push(label);
-            }
-            None => results.unprobed.push(label),
+        let Some(failure) = self.remote_probes.get(&(port, backend.address)) else {
+            results.unprobed.push(label);
+            return;
+        };
+
+        if let Some(finding) = failure {
+            results.add_finding(LISTENER_STEP, finding.clone());
+        } else {
+            results.add_passed(LISTENER_STEP, label.clone());
+            results.untraced.push(label);
         }
     }
 
-    /// Names a backend in the doctor's output. One that only stands for a host's NAT rules is named after those.
+    /// Names a backend in the doctor's output, by its address and node. If the port is left to the NAT rules of
+    /// kube-proxy or nftables, the "backend" only stands for those rules, and is named after them.
     fn label(&self, port: Port, backend: &Backend) -> String {
         match (backend.route, backend.node) {
             (Route::Proxy, _) => {
@@ -366,6 +369,50 @@ impl Examination {
             (_, None) => backend.address.to_string(),
         }
     }
+}
+
+/// The most severe warning or error about a VIP's address: another host answers for it (as found in `duplicates` or by
+/// the agent), or it lies outside the networks of its interface.
+fn worst_address_problem(
+    subject: &Subject,
+    status: &Status,
+    vip: &VipStatus,
+    duplicates: &[Condition],
+) -> Option<Condition> {
+    let address = vip.address.to_string();
+    let mut problems: Vec<Condition> =
+        duplicates.iter().filter(|finding| finding.subject == address).cloned().collect();
+    problems.extend(diagnosis::conflicts(status, vip));
+    problems.extend(super::host::outside_network(subject, vip.address));
+
+    // The most severe finding sorts first.
+    problems.into_iter().filter(|finding| finding.severity != Severity::Note).min()
+}
+
+/// Judges the announcement of a routed VIP: the most severe problem with a router, or else whether this host announces
+/// the route.
+fn route_outcome(status: &Status, is_announced: bool) -> Outcome {
+    match diagnosis::routers(status).into_iter().min() {
+        Some(finding) => Outcome::Finding(finding),
+        None if is_announced => Outcome::Passed("this host announces a route".to_owned()),
+        None => Outcome::Skipped("this host announces no route".to_owned()),
+    }
+}
+
+/// The findings about the backends of `port` that fail their health checks.
+fn unhealthy_backends(status: &Status, port: Port) -> Vec<Condition> {
+    let (address, number, protocol) = port.key();
+
+    let mut findings = Vec::new();
+    for frontend in &status.frontends {
+        if frontend.address == address
+            && frontend.port == number
+            && frontend.protocol == protocol.name()
+        {
+            findings.extend(diagnosis::unhealthy(frontend));
+        }
+    }
+    findings
 }
 
 /// Whether `port` is the placeholder of an address that exists only for egress, behind which nothing listens.
@@ -410,24 +457,40 @@ impl Probers {
 }
 
 impl PortResults {
-    /// For each of [`HOST_STEPS`], one step for all backends that have passed it, and one for each other outcome.
-    fn into_steps(self, port: Port) -> Vec<Step> {
-        let Self { passed, mut outcomes, unprobed, untraced } = self;
-        if !unprobed.is_empty() {
-            outcomes[LISTENER]
-                .push(Outcome::Skipped(format!("no agent has probed {}", list(&unprobed))));
+    /// Lists a backend under the step with this index in [`HOST_STEPS`].
+    fn add_passed(&mut self, step: usize, backend_label: String) {
+        self.passed[step].push(backend_label);
+    }
+
+    /// Lists a finding under the step with this index in [`HOST_STEPS`].
+    fn add_finding(&mut self, step: usize, finding: Condition) {
+        self.outcomes[step].push(Outcome::Finding(finding));
+    }
+
+    /// Converts the results into lines of the doctor's report. Each of the [`HOST_STEPS`] gets one line for all
+    /// backends that have passed it, and one for each finding or omission.
+    fn into_steps(mut self, port: Port) -> Vec<Step> {
+        if !self.unprobed.is_empty() {
+            let omission = format!("no agent has probed {}", list(&self.unprobed));
+            self.outcomes[LISTENER_STEP].push(Outcome::Skipped(omission));
         }
-        if !untraced.is_empty() {
-            outcomes[REPLY].push(Outcome::Skipped(format!("not traced for {}", list(&untraced))));
+        if !self.untraced.is_empty() {
+            let omission = format!("not traced for {}", list(&self.untraced));
+            self.outcomes[REPLY_STEP].push(Outcome::Skipped(omission));
         }
 
         let mut steps = Vec::new();
-        for ((name, passed), mut outcomes) in HOST_STEPS.into_iter().zip(passed).zip(outcomes) {
-            if !passed.is_empty() {
-                steps.push(step(&port, name, Outcome::Passed(list(&passed))));
+        for (index, mut outcomes) in self.outcomes.into_iter().enumerate() {
+            let step_name = HOST_STEPS[index];
+            let passed_backends = &self.passed[index];
+            if !passed_backends.is_empty() {
+                steps.push(step(&port, step_name, Outcome::Passed(list(passed_backends))));
             }
+
             outcomes.dedup();
-            steps.extend(outcomes.into_iter().map(|outcome| step(&port, name, outcome)));
+            for outcome in outcomes {
+                steps.push(step(&port, step_name, outcome));
+            }
         }
         steps
     }
@@ -447,7 +510,8 @@ fn segments_of_peer_vips(
         .collect()
 }
 
-/// The steps for the Services' addresses, and for the optional features.
+/// The first lines of the doctor's report: the addresses and problems of each Service in `status`, and then the
+/// findings of the optional features. Empty if there is no Service.
 fn service_steps(status: &Status) -> Vec<Step> {
     let mut steps = Vec::new();
     if status.services.is_empty() {
@@ -476,27 +540,36 @@ fn service_steps(status: &Status) -> Vec<Step> {
 }
 
 /// Maps a backend's probe result to the index in [`HOST_STEPS`] of the first step that it has not passed, or to the
-/// number of steps if it has passed all. Replies are not traced for UDP.
+/// number of steps if it has passed all.
 fn first_step_not_passed(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
+    let all_passed = HOST_STEPS.len();
+    let stands_for_nat_rules = backend.route == Route::Proxy;
+
     match verdict {
-        Verdict::Listens | Verdict::AllowList(_) | Verdict::MayBlockProxy(_) => FIREWALL,
-        Verdict::Works if port.is_udp() || backend.route == Route::Proxy => REPLY,
-        Verdict::Works => HOST_STEPS.len(),
-        Verdict::OnLinkOnly(_) if port.is_udp() => REPLY,
-        Verdict::OnLinkOnly(_) => HOST_STEPS.len(),
+        // The backend listens, but the probe has not shown that the firewall admits clients.
+        Verdict::Listens | Verdict::AllowList(_) | Verdict::MayBlockProxy(_) => FIREWALL_STEP,
+        // Replies are not traced for UDP or through NAT rules.
+        Verdict::Works if port.is_udp() || stands_for_nat_rules => REPLY_STEP,
+        Verdict::OnLinkOnly(_) if port.is_udp() => REPLY_STEP,
+        Verdict::Works | Verdict::OnLinkOnly(_) => all_passed,
         Verdict::Restricted(fault) | Verdict::NeedsProxy(fault) | Verdict::Fails(fault) => {
-            match fault {
-                Fault::NotForwarding(_) | Fault::NoProxy => FORWARDING,
-                Fault::NoRoute | Fault::NoRouteTo(_) => ROUTE,
-                Fault::Refused | Fault::Silent => LISTENER,
-                Fault::Firewall(rule) if rule.packets == Packets::Replies => REPLY,
-                Fault::NoDefaultRoute
-                | Fault::ReversePath(_)
-                | Fault::Untranslated(_)
-                | Fault::IgnoresVip => REPLY,
-                _ => FIREWALL,
-            }
+            step_of_fault(fault)
         }
+    }
+}
+
+/// The index in [`HOST_STEPS`] of the step at which `fault` stops a connection.
+fn step_of_fault(fault: &Fault) -> usize {
+    match fault {
+        Fault::NotForwarding(_) | Fault::NoProxy => FORWARDING_STEP,
+        Fault::NoRoute | Fault::NoRouteTo(_) => ROUTE_STEP,
+        Fault::Refused | Fault::Silent => LISTENER_STEP,
+        Fault::Firewall(rule) if rule.packets == Packets::Replies => REPLY_STEP,
+        Fault::NoDefaultRoute
+        | Fault::ReversePath(_)
+        | Fault::Untranslated(_)
+        | Fault::IgnoresVip => REPLY_STEP,
+        _ => FIREWALL_STEP,
     }
 }
 
@@ -520,10 +593,11 @@ fn no_answer(subject: &Subject, address: IpAddr) -> Condition {
     )
 }
 
-/// The finding for a port without a ready backend. It is only a note if another frontend of that name has one.
+/// The finding for a balanced port without a ready backend. Unless the port is a Service's, it is only a note if the
+/// same load balancer has a ready backend at another address, usually of the other IP family.
 fn no_backend(inputs: &Inputs, port: Port) -> Option<Condition> {
     let frontend = inputs.frontends.get(&port.key())?;
-    if is_served(frontend) {
+    if has_ready_backend(frontend) {
         return None;
     }
 
@@ -532,16 +606,20 @@ fn no_backend(inputs: &Inputs, port: Port) -> Option<Condition> {
         let remedy = "run a Pod of this IP family; a named targetPort needs a container port with that name and protocol";
         return Some(Code::NoBackend.condition(port, evidence, remedy));
     }
-    if inputs.frontends.values().any(|other| other.name == frontend.name && is_served(other)) {
+
+    let works_at_other_address = inputs
+        .frontends
+        .values()
+        .any(|other| other.name == frontend.name && has_ready_backend(other));
+    if works_at_other_address {
         let remedy = "add one of this IP family, if clients use it";
-        return Some(
-            Code::NoBackend.condition(port, evidence, remedy).with_severity(Severity::Note),
-        );
+        let finding = Code::NoBackend.condition(port, evidence, remedy);
+        return Some(finding.with_severity(Severity::Note));
     }
     Some(Code::NoBackend.condition(port, evidence, "add one that is not drained"))
 }
 
-fn is_served(frontend: &Frontend) -> bool {
+fn has_ready_backend(frontend: &Frontend) -> bool {
     frontend.served_by().values().any(|backend| backend.weight > 0)
 }
 
@@ -549,10 +627,7 @@ fn step(subject: &impl ToString, name: &str, outcome: Outcome) -> Step {
     Step { subject: subject.to_string(), step: name.to_owned(), outcome }
 }
 
+/// Joins up to [`MAX_LISTED`] items with commas, and counts the rest.
 fn list(items: &[impl ToString]) -> String {
-    let listed: Vec<_> = items.iter().take(MAX_LISTED).map(ToString::to_string).collect();
-    match items.len() - listed.len() {
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
-    }
+    abridge(items, MAX_LISTED)
 }

@@ -2,8 +2,10 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 use super::Subject;
-use crate::config::{Config, LocalClients, is_link_local, is_network};
+use crate::config::{Config, LocalClients, is_network};
 use crate::drivers::dataplane::can_pin;
 use crate::drivers::dataplane::ebpf::cgroup::root;
 use crate::drivers::dataplane::ebpf::pins::{Pins, TCX_INGRESS};
@@ -18,11 +20,30 @@ use crate::view::Link;
 /// The device to which kube-proxy in IPVS mode adds the addresses of all Services.
 const IPVS_DEVICE: &str = "kube-ipvs0";
 
-/// Checks the links, sysctls, mounts and offloads of this host.
+/// Checks the links, sysctls, mounts and offloads of this host. The checks that matter only to the eBPF data plane are
+/// skipped if this process lacks the capabilities for it.
 pub(super) fn settings(subject: &Subject) -> Vec<Condition> {
     let config = &subject.config;
-    let mut found = links::conditions(config, &subject.links);
+    let may_use_ebpf = missing_for_ebpf().is_none();
 
+    let mut found = links::conditions(config, &subject.links);
+    found.extend(strict_reverse_path_filters(config));
+    if may_use_ebpf {
+        found.extend(missing_mounts(config));
+    }
+
+    found.extend(missing_strict_arp(subject));
+    found.extend(config.vips.addresses().filter_map(|vip| outside_network(subject, *vip)));
+    if may_use_ebpf {
+        found.extend(fraglist_gro(subject));
+        found.extend(bridge_vlan_netfilter(subject));
+    }
+    found
+}
+
+/// A finding for each of the agent's interfaces that has a strict `rp_filter`.
+fn strict_reverse_path_filters(config: &Config) -> Vec<Condition> {
+    let mut found = Vec::new();
     for name in reverse_path::strict(config.interfaces()) {
         found.push(Code::StrictReversePath.condition(
             name,
@@ -31,16 +52,6 @@ pub(super) fn settings(subject: &Subject) -> Vec<Condition> {
             ),
             format!("sysctl -w net/ipv4/conf/{name}/rp_filter=2"),
         ));
-    }
-    if missing_for_ebpf().is_none() {
-        found.extend(missing_mounts(config));
-    }
-
-    found.extend(strict_arp(subject));
-    found.extend(config.vips.addresses().filter_map(|vip| outside_network(subject, *vip)));
-    if missing_for_ebpf().is_none() {
-        found.extend(merged_datagrams(subject));
-        found.extend(filtered_tags(subject));
     }
     found
 }
@@ -69,45 +80,51 @@ fn missing_mounts(config: &Config) -> Vec<Condition> {
     found
 }
 
-/// The finding for a VIP outside the networks of its interface.
+/// The finding for a VIP outside the subnets of its interface. No client sends ARP or NDP requests for such an address,
+/// unless the router has a route for it.
 ///
-/// No client asks the link for such an address, unless the router has a route for it.
-pub(super) fn outside_network(
-    Subject { config, links, .. }: &Subject,
-    address: IpAddr,
-) -> Option<Condition> {
+/// There is no finding if the VIP is routed, has a macvlan device or routes of its own, or lies in a subnet that the
+/// configuration declares.
+pub(super) fn outside_network(subject: &Subject, address: IpAddr) -> Option<Condition> {
+    let Subject { config, links, .. } = subject;
     let vip = config.vips.get(&address)?;
-    if vip.is_routed() || vip.macvlan.is_some() {
+    if vip.is_routed() || vip.macvlan.is_some() || config.routes_of(&address).is_some() {
         return None;
     }
 
-    let name = config.interface_of(&address)?;
-    let networks = links.get(name)?.addresses.iter().filter(|network| {
-        is_network(network)
-            && network.addr().is_ipv4() == address.is_ipv4()
-            && !is_link_local(network.addr())
-    });
-    let mut known_networks = networks.clone().chain(&config.features.host.subnets);
-    let is_in_known_network = known_networks.any(|network| network.contains(&address));
-    if is_in_known_network || config.routes_of(&address).is_some() {
+    let interface = config.interface_of(&address)?;
+    let subnets = subnets_of_same_family(links.get(interface)?, address);
+    if subnets.is_empty() {
         return None;
     }
 
-    let listed: Vec<_> = networks.map(|network| network.trunc().to_string()).collect();
-    if listed.is_empty() {
+    let mut known_subnets = subnets.iter().chain(&config.features.host.subnets);
+    if known_subnets.any(|subnet| subnet.contains(&address)) {
         return None;
     }
+
+    let listed: Vec<_> = subnets.iter().map(ToString::to_string).collect();
     Some(Code::AddressOffNetwork.condition(
         address,
-        format!("{address} is outside the networks of {name} ({})", listed.join(", ")),
+        format!("{address} is outside the networks of {interface} ({})", listed.join(", ")),
         "choose an address from those, or give the router a route for it to this link",
     ))
 }
 
-/// Finds uplinks with fraglist GRO.
-///
-/// With fraglist GRO each datagram keeps its own headers, and the balancer sees only the first.
-fn merged_datagrams(subject: &Subject) -> Vec<Condition> {
+/// The subnets of `link` in the IP family of `address`. Single addresses, loopback and link-local ones do not count.
+fn subnets_of_same_family(link: &Link, address: IpAddr) -> Vec<IpNet> {
+    let mut subnets = Vec::new();
+    for prefix in &link.addresses {
+        if is_network(prefix) && prefix.addr().is_ipv4() == address.is_ipv4() {
+            subnets.push(prefix.trunc());
+        }
+    }
+    subnets
+}
+
+/// A finding for each of the agent's interfaces, or a device below one, that merges UDP datagrams with fraglist GRO.
+/// Each merged datagram keeps its own headers, and the eBPF program sees only the first.
+fn fraglist_gro(subject: &Subject) -> Vec<Condition> {
     let devices = subject.config.interfaces().flat_map(|name| offloads::with_lower_devices(name));
     let merging = devices.filter(|name| offloads::is_on(name, "rx-gro-list").unwrap_or(false));
 
@@ -122,33 +139,32 @@ fn merged_datagrams(subject: &Subject) -> Vec<Condition> {
     found
 }
 
-/// The finding for a bridge uplink whose tagged frames pass through netfilter.
-///
-/// The program on a bridge's ports relies on `br_netfilter` skipping tagged frames.
-fn filtered_tags(subject: &Subject) -> Option<Condition> {
+/// The finding for an agent whose interface is a bridge, on a host that passes VLAN-tagged bridged frames through
+/// netfilter. The eBPF program on a bridge's ports relies on `br_netfilter` skipping tagged frames.
+fn bridge_vlan_netfilter(subject: &Subject) -> Option<Condition> {
     let (name, ..) = uplinks(subject).find(|(_, link, _)| link.kind == "bridge")?;
-    let value =
+    let filters_tagged_frames =
         std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-filter-vlan-tagged").ok()?;
-    (value.trim() != "0").then(|| {
-        Code::BridgeNetfilter.condition(
-            name,
-            format!(
-                "netfilter can translate packets on the bridge {name} before they are balanced"
-            ),
-            "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0",
-        )
-    })
+    if filters_tagged_frames.trim() == "0" {
+        return None;
+    }
+
+    Some(Code::BridgeNetfilter.condition(
+        name,
+        format!("netfilter can translate packets on the bridge {name} before they are balanced"),
+        "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0",
+    ))
 }
 
 /// The finding for kube-proxy in IPVS mode without `strictARP`. It assigns each Service's VIP to a device on every
 /// node, so all of them would answer ARP for it.
-fn strict_arp(subject: &Subject) -> Option<Condition> {
+fn missing_strict_arp(subject: &Subject) -> Option<Condition> {
     let (manager, _) = subject.kubernetes.as_ref()?;
     let shares_arp_with_ipvs = manager.services.is_some()
         && !manager.mode.is_routed()
         && subject.links.contains_key(IPVS_DEVICE);
 
-    // `strictARP` sets this value. The agent's own setting for its uplink ends with the agent.
+    // `strictARP` sets `arp_ignore` for all devices. The agent sets it for its own interface, but only while it runs.
     let arp_ignore = std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").ok()?;
     let is_strict = arp_ignore.trim() != "0";
     if !shares_arp_with_ipvs || is_strict {
@@ -174,13 +190,13 @@ fn uplinks(subject: &Subject) -> impl Iterator<Item = (&String, &Link, XdpMode)>
 
 /// A finding for each uplink on which an XDP program of other software is attached.
 pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
-    let occupied = netlink::links_with_xdp().await?;
+    let ifindexes_with_xdp = netlink::links_with_xdp().await?;
 
     let mut found = Vec::new();
     for (name, link, hook) in uplinks(subject) {
         let is_ours =
             matches!(hook, XdpMode::Native | XdpMode::Generic) || Pins::has_xdp_link(link.index);
-        if occupied.contains(&link.index) && !is_ours {
+        if ifindexes_with_xdp.contains(&link.index) && !is_ours {
             found.push(Code::ForeignProgram.condition(
                 name,
                 format!("another XDP program on {name} sees packets before kube-vip"),

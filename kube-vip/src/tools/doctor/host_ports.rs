@@ -24,18 +24,30 @@ pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
 
     let mut found = Vec::new();
     for servers_of_vip in servers.chunk_by(|(one, _), (next, _)| one.ip() == next.ip()) {
-        let are_all_blocked = servers_of_vip.iter().all(|(_, finding)| finding.is_some());
-        for (address, finding) in servers_of_vip {
-            let Some(finding) = finding else { continue };
-
-            // A server that listens at every address may not be meant for the VIP's clients.
-            let is_bound_to_vip = listeners.contains(address);
-            let affects_clients = are_all_blocked || is_bound_to_vip;
-            let severity = if affects_clients { finding.severity } else { Severity::Note };
-            found.push(Condition { severity, ..finding.clone() });
-        }
+        found.extend(findings_for_vip(servers_of_vip, &listeners));
     }
     Ok(found)
+}
+
+/// Collects the findings of all `servers` at one VIP. `listeners` are the addresses of this host's listening sockets.
+///
+/// A server that listens at every address may not be meant for the VIP's clients. Its finding is therefore only a note,
+/// unless all servers at the VIP are blocked.
+fn findings_for_vip(
+    servers: &[(SocketAddr, Option<Condition>)],
+    listeners: &BTreeSet<SocketAddr>,
+) -> Vec<Condition> {
+    let are_all_blocked = servers.iter().all(|(_, finding)| finding.is_some());
+
+    let mut found = Vec::new();
+    for (address, finding) in servers {
+        let Some(finding) = finding else { continue };
+        let is_bound_to_vip = listeners.contains(address);
+        let affects_clients = are_all_blocked || is_bound_to_vip;
+        let severity = if affects_clients { finding.severity } else { Severity::Note };
+        found.push(Condition { severity, ..finding.clone() });
+    }
+    found
 }
 
 /// Up to [`MAX_TARGETS`] server ports at the unbalanced VIPs that this host owns, grouped by VIP.
@@ -62,28 +74,38 @@ fn ports_to_trace(
 
 /// Whether a VIP belongs to no Service and has no frontend.
 fn is_unbalanced(config: &Config, inputs: &Inputs, vip: IpAddr) -> bool {
-    let first = inputs.frontends.starting_at(&(vip, 0, Protocol::Tcp)).next();
-    let has_frontend = first.is_some_and(|((address, ..), _)| *address == vip);
+    // Frontends are sorted by address, port and protocol, so this is the lowest key that the VIP can have.
+    let lowest_key = (vip, 0, Protocol::Tcp);
+    let next_frontend = inputs.frontends.starting_at(&lowest_key).next();
+    let has_frontend = next_frontend.is_some_and(|((address, ..), _)| *address == vip);
     config.vips.get(&vip).is_some_and(|vip| !vip.of_service) && !has_frontend
 }
 
-/// The ports at which this host's servers listen for a VIP, without the agent's own.
+/// The TCP ports at which this host's servers listen for `vip`: that of the configured local server, or else those of
+/// all `listeners` except the agent's own.
 fn server_ports(config: &Config, listeners: &BTreeSet<SocketAddr>, vip: IpAddr) -> BTreeSet<u16> {
-    if let Some((server, _)) = &config.local_server {
+    if let Some((server, _health_check)) = &config.local_server {
         return [server.port()].into();
     }
 
-    let own = [
+    let agent_ports = [
         Some(config.local_peer.port),
         config.prometheus_server.map(|address| address.port()),
         config.health_check_port,
     ];
-    let ports =
-        listeners.iter().filter(|listener| covers(listener.ip(), vip)).map(SocketAddr::port);
-    ports.filter(|port| !own.contains(&Some(*port))).collect()
+
+    let mut ports = BTreeSet::new();
+    for listener in listeners {
+        if accepts_connections_to(listener.ip(), vip)
+            && !agent_ports.contains(&Some(listener.port()))
+        {
+            ports.insert(listener.port());
+        }
+    }
+    ports
 }
 
 /// Whether a socket that is bound to `bound` accepts connections to `vip`.
-fn covers(bound: IpAddr, vip: IpAddr) -> bool {
+fn accepts_connections_to(bound: IpAddr, vip: IpAddr) -> bool {
     bound == vip || (bound.is_unspecified() && (vip.is_ipv4() || bound.is_ipv6()))
 }

@@ -12,8 +12,8 @@ use crate::sources::firewall::{self, Balanced};
 use crate::status::{Code, Condition, HOST, diagnosis};
 use crate::view::View;
 
-/// Checks that this kernel's verifier accepts the eBPF programs, and returns a finding if it does not. They are loaded
-/// with small maps, and neither attached nor pinned.
+/// Checks that this process has the agent's capabilities, and that this kernel's verifier accepts the eBPF programs.
+/// Returns a finding if not. The programs are loaded with small maps, and neither attached nor pinned.
 pub(super) fn programs(subject: &Subject) -> Option<Condition> {
     if let Err(error) = capabilities::check() {
         return Some(Code::MissingCapability.condition(
@@ -32,15 +32,18 @@ pub(super) fn programs(subject: &Subject) -> Option<Condition> {
     Some(diagnosis::no_ebpf(evidence, dataplane::remedy().as_deref()))
 }
 
-/// A finding for each firewall rule of this host that balanced traffic would bypass. It plans the frontends from the
-/// configuration, so the agent need not run.
+/// A finding for each firewall rule of this host that balanced traffic would bypass. The balanced ports are computed
+/// from the configuration, so the agent need not run.
 pub(super) fn firewall(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
-    let view = View::beginning(
+    let view_at_startup = View::beginning(
         Arc::clone(&subject.config),
         ServicePorts::default(),
         subject.links.clone(),
     );
-    let balanced = Balanced { frontends: plan(&view).dataplane.frontends, by_nftables: false };
-    let report = firewall::check(&firewall::read()?, &balanced, &DeliveryPolicy::default());
+    let frontends = plan(&view_at_startup).dataplane.frontends;
+    let balanced = Balanced { frontends, by_nftables: false };
+
+    let ruleset = firewall::read()?;
+    let report = firewall::check(&ruleset, &balanced, &DeliveryPolicy::default());
     Ok(report.warnings.values().map(|text| Code::FirewallRuleBypassed.about(HOST, text)).collect())
 }

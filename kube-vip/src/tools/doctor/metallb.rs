@@ -25,17 +25,19 @@ pub(in crate::tools) async fn check(
     let Ok(client) = client(access).await else { return Ok(Vec::new()) };
     let mut findings = Vec::from_iter(dead_conversion_webhook(&client).await?);
 
-    // A running agent has these in its status.
+    // A running agent already reports the differences in its status.
     if !is_running {
         findings.extend(differences(&client, namespace, access).await?);
     }
     Ok(findings)
 }
 
-/// What kube-vip would do differently with MetalLB's objects in `namespace`.
+/// Reads MetalLB's objects in `namespace` as the agent would. Returns a finding for each problem that kube-vip has with
+/// them, and for each node address in a pool.
 async fn differences(client: &Client, namespace: &str, access: &Access) -> Result<Vec<Condition>> {
     let nodes = list(client, "/api/v1/nodes", Query::All).await?;
 
+    // The "policy" is the set of address pools and their rules. Wait for its first version.
     let sources = Sources { metallb: Some(namespace.to_owned()), ..Sources::default() };
     let mut watch = PolicyWatch::start(access.clone(), sources);
     let policy = watch.policy.wait_for(Option::is_some).await?;
@@ -73,7 +75,8 @@ fn node_addresses(policy: &Policy, node: &Value) -> Vec<Condition> {
     findings
 }
 
-/// The finding for a `BGPPeer` CRD whose conversion webhook has no endpoints.
+/// The finding for MetalLB's `BGPPeer` CRD if the Service of its conversion webhook has no endpoints, as after
+/// MetalLB's removal.
 async fn dead_conversion_webhook(client: &Client) -> Result<Option<Condition>> {
     let crd =
         list(client, CRDS, Query::Name("bgppeers.metallb.io")).await?.pop().unwrap_or_default();
@@ -86,7 +89,8 @@ async fn dead_conversion_webhook(client: &Client) -> Result<Option<Condition>> {
     let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
     let label = format!("kubernetes.io/service-name={}", text(&service["name"]));
     let slices = list(client, &path, Query::Labels(&label)).await?;
-    if slices.iter().any(|slice| items(&slice["endpoints"]).next().is_some()) {
+    let has_endpoints = slices.iter().any(|slice| items(&slice["endpoints"]).next().is_some());
+    if has_endpoints {
         return Ok(None);
     }
 

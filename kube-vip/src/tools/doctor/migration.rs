@@ -5,6 +5,7 @@ use kube_vip_kubernetes::Client;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::inspect::{Query, items, list, text};
 use kube_vip_kubernetes::services::boolean;
+use kube_vip_kubernetes::survey;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
@@ -15,17 +16,17 @@ use crate::settings::Services;
 use crate::sources::firewall::{self, helper_reason};
 use crate::status::condition::announce_only_command;
 use crate::status::{Code, Condition, HOST, Topic};
+use crate::view::firewall::Rule;
 
 /// Before kube-vip takes over the LoadBalancer Services, finds what would then work differently: NetworkPolicies,
 /// traffic distributions and this node's firewall rules.
-pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Condition>> {
+pub(super) async fn check(settings: &Services, access: &Access) -> Result<Vec<Condition>> {
     // Another check reports an API server that does not answer.
     let Ok(client) = client(access).await else { return Ok(Vec::new()) };
 
-    let scope =
-        rules.namespace.as_ref().map(|name| format!("namespaces/{name}/")).unwrap_or_default();
+    let scope = survey::scope(settings.namespace.as_deref());
     let mut services = list(&client, &format!("/api/v1/{scope}services"), Query::All).await?;
-    services.retain(|service| would_balance(rules, service));
+    services.retain(|service| would_balance(settings, service));
     if services.is_empty() {
         return Ok(Vec::new());
     }
@@ -36,12 +37,12 @@ pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Condi
         findings.extend(blocking_policy(&policies, &client, service).await?);
         if service["spec"]["trafficDistribution"].is_string() {
             let cause = "its trafficDistribution would not apply to clients outside the cluster";
-            findings.push(warning(service, cause, "accept that"));
+            findings.push(would_differ(service, cause, "accept that"));
         }
     }
 
     match spawn_blocking(move || firewall_rules(&services)).await? {
-        Ok(more) => findings.extend(more),
+        Ok(firewall_findings) => findings.extend(firewall_findings),
         Err(error) => findings.push(
             Code::NotChecked
                 .condition(HOST, format!("not checked: {error:#}"), "run this as root on a node")
@@ -62,19 +63,19 @@ pub(in crate::tools) async fn blocking_policy(
     let cause = format!(
         "NetworkPolicy {policy} admits the nodes but not all clients, whose addresses the Pods would see"
     );
-    Ok(Some(warning(service, &cause, "admit the clients")))
+    Ok(Some(would_differ(service, &cause, "admit the clients")))
 }
 
 /// Whether kube-vip would balance this Service: it is of type LoadBalancer, has a class that kube-vip serves, and no
 /// annotation exempts it.
-fn would_balance(rules: &Services, service: &Value) -> bool {
+fn would_balance(settings: &Services, service: &Value) -> bool {
     let annotations = &service["metadata"]["annotations"];
     let is_exempt = ["kube-vip.io/ignore", "kube-vip.io/announce-only"]
         .iter()
         .any(|key| boolean(text(&annotations[key])) == Some(true));
 
     service["spec"]["type"] == "LoadBalancer"
-        && rules.class.serves(service["spec"]["loadBalancerClass"].as_str())
+        && settings.class.serves(service["spec"]["loadBalancerClass"].as_str())
         && !is_exempt
 }
 
@@ -86,30 +87,31 @@ fn firewall_rules(services: &[Value]) -> Result<Vec<Condition>> {
     let mut findings = Vec::new();
     for rule in &firewall::read()?.rules {
         for (service, ports) in services.iter().zip(&ports_by_service) {
-            // A port with a conntrack helper, as for FTP, cannot be balanced by kube-vip.
-            let conntrack_helper = ports.iter().find_map(|port| helper_reason(rule, port));
-            if let Some(cause) = conntrack_helper {
-                let evidence = format!(
-                    "{}: this node would leave it to kube-proxy, because {cause}",
-                    name(service)
-                );
-                findings.push(Code::LeftToKubeProxy.condition(
-                    name(service),
-                    evidence,
-                    "keep kube-proxy running",
-                ));
-            } else if rule.selector.names_address() && ports.iter().any(|port| rule.matches(port)) {
-                // The rule matches the Service's address. kube-vip forwards connections to other nodes before this
-                // node's firewall sees them, so the rule would miss those.
-                let cause = format!(
-                    "a rule in chain `{}` names its address, but would see only the connections to this node's Pods",
-                    rule.chain
-                );
-                findings.push(warning(service, &cause, "give all nodes that rule"));
-            }
+            findings.extend(effect_of_rule(rule, service, ports));
         }
     }
     Ok(findings)
+}
+
+/// The finding for a firewall rule that would affect a Service with these `ports` once kube-vip balances it.
+fn effect_of_rule(rule: &Rule, service: &Value, ports: &[TransportAddr]) -> Option<Condition> {
+    // kube-vip cannot balance a port to which the rule gives a conntrack helper, as for FTP.
+    if let Some(cause) = ports.iter().find_map(|port| helper_reason(rule, port)) {
+        let name = name(service);
+        let evidence = format!("{name}: this node would leave it to kube-proxy, because {cause}");
+        return Some(Code::LeftToKubeProxy.condition(name, evidence, "keep kube-proxy running"));
+    }
+
+    // kube-vip forwards connections to other nodes before this node's firewall sees them, so a rule for the Service's
+    // address would miss those.
+    if rule.selector.names_address() && ports.iter().any(|port| rule.matches(port)) {
+        let cause = format!(
+            "a rule in chain `{}` names its address, but would see only the connections to this node's Pods",
+            rule.chain
+        );
+        return Some(would_differ(service, &cause, "give all nodes that rule"));
+    }
+    None
 }
 
 /// Each port of a Service at each of its load balancer addresses.
@@ -137,7 +139,7 @@ fn name(service: &Value) -> String {
 
 /// The finding that a Service would behave differently under kube-vip. Besides `remedy`, it offers the command that
 /// leaves its balancing to kube-proxy.
-fn warning(service: &Value, cause: &str, remedy: &str) -> Condition {
+fn would_differ(service: &Value, cause: &str, remedy: &str) -> Condition {
     let metadata = &service["metadata"];
     let command = announce_only_command(text(&metadata["namespace"]), text(&metadata["name"]));
     Code::WouldDiffer.condition(

@@ -59,17 +59,21 @@ pub(crate) struct Running {
 
 type Check<'a> = BoxFuture<'a, anyhow::Result<Vec<Condition>>>;
 
-/// Runs all of the doctor's checks concurrently, each with a timeout, and returns their findings unsorted.
+/// Runs all of the doctor's checks, and returns their findings unsorted. Those that can wait or block run concurrently,
+/// each with a timeout.
 pub(crate) async fn examine(subject: Subject) -> Vec<Condition> {
     let subject = Arc::new(subject);
     let mut checks = host_checks(&subject);
     checks.extend(cluster_checks(&subject));
 
-    let mut bounded = Vec::new();
+    let mut checks_with_timeout = Vec::new();
     for (topic, check) in checks {
-        bounded.push(run_with_timeout(topic, check));
+        checks_with_timeout.push(run_with_timeout(topic, check));
     }
-    join_all(bounded).await.into_iter().flatten().chain(host::settings(&subject)).collect()
+
+    let mut findings: Vec<_> = join_all(checks_with_timeout).await.into_iter().flatten().collect();
+    findings.extend(host::settings(&subject));
+    findings
 }
 
 /// The checks of this host and its network, not yet started, each with the topic under which a failure to run it is
@@ -77,7 +81,7 @@ pub(crate) async fn examine(subject: Subject) -> Vec<Condition> {
 fn host_checks(subject: &Arc<Subject>) -> Vec<(Topic, Check<'_>)> {
     let mut checks = vec![
         (Topic::ForeignProgram, host::foreign_xdp(subject).boxed()),
-        (Topic::ForeignProgram, blocking(subject, host::foreign_tc)),
+        (Topic::ForeignProgram, on_blocking_thread(subject, host::foreign_tc)),
         (Topic::DuplicateAddress, network::duplicates(subject).boxed()),
         (Topic::PeerPort, network::peer_ports(subject).map(Ok).boxed()),
         (Topic::Backend, network::backends(subject).map(Ok).boxed()),
@@ -86,12 +90,13 @@ fn host_checks(subject: &Arc<Subject>) -> Vec<(Topic, Check<'_>)> {
 
     if let Some(running) = &subject.running {
         checks.push((Topic::Backend, connection::check(subject, running).boxed()));
-        checks.push((Topic::Firewall, blocking(subject, host_ports::check)));
+        checks.push((Topic::Firewall, on_blocking_thread(subject, host_ports::check)));
     } else {
-        let programs =
-            blocking(subject, |subject| Ok(Vec::from_iter(installation::programs(subject))));
+        let programs = on_blocking_thread(subject, |subject| {
+            Ok(Vec::from_iter(installation::programs(subject)))
+        });
         checks.push((Topic::Kernel, programs));
-        checks.push((Topic::Firewall, blocking(subject, installation::firewall)));
+        checks.push((Topic::Firewall, on_blocking_thread(subject, installation::firewall)));
     }
     checks
 }
@@ -118,7 +123,7 @@ fn cluster_checks(subject: &Subject) -> Vec<(Topic, Check<'_>)> {
 }
 
 /// Wraps a check that needs a thread of its own.
-fn blocking(
+fn on_blocking_thread(
     subject: &Arc<Subject>,
     check: fn(&Subject) -> anyhow::Result<Vec<Condition>>,
 ) -> Check<'_> {

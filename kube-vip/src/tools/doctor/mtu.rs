@@ -13,12 +13,12 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
 use super::Subject;
-use super::network::{MAX_TARGETS, truncation};
+use super::network::{MAX_TARGETS, truncation_notice};
 use crate::config::Config;
 use crate::status::{Code, Condition, Topic};
 
 /// Common MTUs of links and tunnels.
-const SIZES: [u16; 8] = [576, 1280, 1400, 1420, 1450, 1480, 1492, 1500];
+const COMMON_MTUS: [u16; 8] = [576, 1280, 1400, 1420, 1450, 1480, 1492, 1500];
 const ROUNDS: usize = 3;
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 const ECHO_ID: u16 = u16::from_be_bytes(*b"kv");
@@ -36,7 +36,7 @@ pub(super) async fn check(subject: &Subject) -> Vec<Condition> {
     let probes: Vec<_> =
         targets(config).into_iter().map(|address| probe(address, interface, mtu)).collect();
     let mut found = Vec::from_iter(join_all(probes).await.into_iter().flatten());
-    found.extend(truncation(Topic::Mtu, config.remote_peers.len()));
+    found.extend(truncation_notice(Topic::Mtu, config.remote_peers.len()));
     found
 }
 
@@ -69,18 +69,14 @@ fn targets(config: &Config) -> Vec<IpAddr> {
 
 /// The largest size up to `mtu` at which `address` answers an echo request; `None` if it answers none.
 async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
-    let target = SocketAddr::new(address, 0);
-    let protocol = if address.is_ipv4() { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
-    let socket = Socket::new(Domain::for_address(target), Type::RAW.nonblocking(), Some(protocol))?;
-    socket.connect(&target.into())?;
-    // Tokio has no type for raw sockets, but `UdpSocket` can send and receive on one.
-    let socket = UdpSocket::from_std(socket.into())?;
+    let socket = connect_icmp_socket(address)?;
 
     let mut largest = None;
     let mut buffer = [0; 128];
     for _ in 0..ROUNDS {
-        // The largest goes first, because a rate limit admits only the start of a burst.
-        for size in SIZES.into_iter().filter(|size| *size < mtu).chain([mtu]).rev() {
+        // The largest request goes first, because a rate limit admits only the start of a burst.
+        socket.send(&echo_request(address, mtu)).await?;
+        for size in COMMON_MTUS.into_iter().rev().filter(|size| *size < mtu) {
             socket.send(&echo_request(address, size)).await?;
         }
 
@@ -94,6 +90,17 @@ async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
         }
     }
     Ok(largest)
+}
+
+/// Opens a raw ICMP socket that is connected to `address`. Tokio has no type for raw sockets, but [`UdpSocket`] can
+/// send and receive on one.
+fn connect_icmp_socket(address: IpAddr) -> io::Result<UdpSocket> {
+    let target = SocketAddr::new(address, 0);
+    let protocol = if address.is_ipv4() { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
+
+    let socket = Socket::new(Domain::for_address(target), Type::RAW.nonblocking(), Some(protocol))?;
+    socket.connect(&target.into())?;
+    UdpSocket::from_std(socket.into())
 }
 
 /// An echo request to `target`, for an IP packet of `size` bytes. Its sequence number is the size.
@@ -118,7 +125,7 @@ fn echo_request(target: IpAddr, size: u16) -> Vec<u8> {
 /// The size of the request that a packet from `sender` answers; `None` unless it is a reply to this check.
 fn answered_size(sender: IpAddr, packet: &[u8]) -> Option<u16> {
     let echo = if sender.is_ipv4() {
-        // Only IPv4 raw sockets deliver the IP header.
+        // Only IPv4 raw sockets deliver the IP header. The low four bits of its first byte count its 32-bit words.
         let ip_header_length = usize::from(packet.first()? & 0xf) * 4;
         let message = packet.get(ip_header_length..)?;
         let (header, _) = Icmpv4Header::from_slice(message).ok()?;
@@ -129,5 +136,7 @@ fn answered_size(sender: IpAddr, packet: &[u8]) -> Option<u16> {
         let Icmpv6Type::EchoReply(echo) = header.icmp_type else { return None };
         echo
     };
+
+    // Each request has its size as the sequence number, which the reply repeats.
     (echo.id == ECHO_ID).then_some(echo.seq)
 }

@@ -1,5 +1,6 @@
 //! Probes for duplicate addresses and blocked ports.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -31,7 +32,7 @@ async fn probe_listener(address: SocketAddr) -> io::Result<()> {
 
 /// A finding that tells the user that a check has probed only [`MAX_TARGETS`] of its `total` addresses; `None` if it
 /// has probed all.
-pub(super) fn truncation(topic: Topic, total: usize) -> Option<Condition> {
+pub(super) fn truncation_notice(topic: Topic, total: usize) -> Option<Condition> {
     (total > MAX_TARGETS).then(|| {
         Code::NotChecked
             .condition(HOST, format!("probed {MAX_TARGETS} of {total} addresses"), "none needed")
@@ -39,36 +40,47 @@ pub(super) fn truncation(topic: Topic, total: usize) -> Option<Condition> {
     })
 }
 
-/// Probes by ARP or NDP for other devices that use one of the VIPs, and returns a finding for each.
+/// Probes by ARP or NDP for other devices that use one of the VIPs, and returns a finding for each. At most
+/// [`MAX_TARGETS`] VIPs are probed.
 pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
-    let Subject { config, links, running, .. } = subject;
+    let vips = vips_to_probe(subject);
+    let mut found = Vec::from_iter(truncation_notice(Topic::DuplicateAddress, vips.len()));
 
-    // A running agent checks the VIPs that it owns. Without an agent, the owners are unknown, so all are checked.
-    let mut targets = Vec::new();
-    for vip in config.vips.addresses() {
-        let may_be_owner = running.as_ref().is_none_or(|running| running.owned.contains(vip));
-        if may_be_owner && let Some(segment) = segment(subject, *vip) {
-            targets.push((*vip, segment));
-        }
-    }
-
-    let note_on_skipped_vips = truncation(Topic::DuplicateAddress, targets.len());
-    let mut found = Vec::from_iter(note_on_skipped_vips);
-    let targets = targets.into_iter().take(MAX_TARGETS).collect();
-
-    // A peer that answers for a VIP of this host is a second owner. Its answer is fine if no agent runs here, since it
-    // may then be the only owner, or if VIPs are routed, since several hosts then have them.
-    let peers_may_answer = running.is_none() || config.routing.is_some();
-    let allowed_peers = if peers_may_answer { &config.remote_peers[..] } else { &[] };
-    let allowed = allowed_peers.iter().flat_map(|peer| peer.addresses.clone()).collect();
-
-    for (vip, mac) in duplicates::find_in_use(targets, allowed).await? {
-        let is_own_mac = links.values().any(|link| link.mac == mac);
+    let targets = vips.into_iter().take(MAX_TARGETS).collect();
+    let allowed_peers = peers_that_may_answer(subject);
+    for (vip, mac) in duplicates::find_in_use(targets, allowed_peers).await? {
+        let is_own_mac = subject.links.values().any(|link| link.mac == mac);
         if !is_own_mac {
             found.push(conflict(subject, vip, mac));
         }
     }
     Ok(found)
+}
+
+/// The VIPs to probe for duplicates, each with its network segment. A running agent probes those that it owns. Without
+/// an agent, the owners are unknown, so all are probed.
+fn vips_to_probe(subject: &Subject) -> Vec<(IpAddr, Segment)> {
+    let mut vips = Vec::new();
+    for vip in subject.config.vips.addresses() {
+        let may_be_owner =
+            subject.running.as_ref().is_none_or(|running| running.owned.contains(vip));
+        if may_be_owner && let Some(segment) = segment(subject, *vip) {
+            vips.push((*vip, segment));
+        }
+    }
+    vips
+}
+
+/// The addresses of the peers that may answer ARP or NDP for this host's VIPs without that being a conflict.
+///
+/// That is all peers if no agent runs here, since one of them may be the owner, or if VIPs are routed, since several
+/// hosts then have them. Otherwise a peer that answers would be a second owner.
+fn peers_that_may_answer(subject: &Subject) -> BTreeSet<IpAddr> {
+    let Subject { config, running, .. } = subject;
+    if running.is_some() && config.routing.is_none() {
+        return BTreeSet::new();
+    }
+    config.remote_peers.iter().flat_map(|peer| peer.addresses.clone()).collect()
 }
 
 /// The finding that another device, with the address `mac`, answers for `vip`.
@@ -84,7 +96,8 @@ fn conflict(subject: &Subject, vip: IpAddr, mac: Mac) -> Condition {
     };
     let condition = Code::VirtualIPConflict.condition(vip, format!("{mac} answers for {vip}"), fix);
 
-    // A host that is about to join may not know the current owner.
+    // Before its agent starts, a host in Kubernetes or under VRRP may not know its peers. The device that answers may
+    // then be the rightful owner, so the finding is only a warning.
     let knows_peers = running.is_some() || (kubernetes.is_none() && !uses_vrrp);
     condition.error_if(knows_peers)
 }
@@ -95,9 +108,8 @@ pub(super) fn segment(subject: &Subject, vip: IpAddr) -> Option<Segment> {
     Segment::of(vip, subject.links.get(interface)?)
 }
 
-/// Connects to the port of each peer in a quorum election.
-///
-/// A refused connection proves that the port is reachable, even if the peer's agent is not running yet.
+/// In a quorum election, connects to the agent's port on up to [`MAX_TARGETS`] peers, and returns a finding for each
+/// that cannot be reached.
 pub(super) async fn peer_ports(subject: &Subject) -> Vec<Condition> {
     if !matches!(subject.config.election, Election::Quorum(_)) {
         return Vec::new();
@@ -108,22 +120,23 @@ pub(super) async fn peer_ports(subject: &Subject) -> Vec<Condition> {
         peers.iter().take(MAX_TARGETS).map(|peer| peer_port(subject, peer)).collect();
     let mut found = Vec::from_iter(join_all(probes).await.into_iter().flatten());
 
-    // A running agent has an error of its own if it lacks a majority.
+    // Before installation, these findings are errors. A running agent reports an error itself if it lacks a majority.
     if subject.running.is_none() {
         for condition in &mut found {
             condition.severity = Severity::Error;
         }
     }
 
-    found.extend(truncation(Topic::PeerPort, peers.len()));
+    found.extend(truncation_notice(Topic::PeerPort, peers.len()));
     found
 }
 
-/// Connects to a peer, and names the most specific cause if it cannot be reached.
+/// Connects to a peer's port. If that cannot be reached, returns a finding with the most specific cause.
 async fn peer_port(subject: &Subject, peer: &Peer) -> Option<Condition> {
     let Peer { id, port, .. } = peer;
     let address = *peer.socket_addresses().first()?;
     let error = connect(address).await.err()?;
+    // A refusal proves that the port is reachable, even if the peer's agent is not running yet.
     if error.kind() == ErrorKind::ConnectionRefused {
         return None;
     }
@@ -131,17 +144,14 @@ async fn peer_port(subject: &Subject, peer: &Peer) -> Option<Condition> {
     let failure = format!("failed to connect to {id} at {address}");
     if let Some(interface) = unplugged_interface(subject) {
         let message = format!("{failure}: {interface} has no carrier");
-        return Some(Code::PeerUnreachable.condition(
-            id,
-            message,
-            format!("reconnect {interface}"),
-        ));
+        let remedy = format!("reconnect {interface}");
+        return Some(Code::PeerUnreachable.condition(id, message, remedy));
     }
     if error.kind() == ErrorKind::NetworkUnreachable {
         let remedy = format!("add a route to {}", address.ip());
         return Some(Code::PeerUnreachable.condition(id, format!("{failure}: {error}"), remedy));
     }
-    if is_absent(address.ip()).await {
+    if is_unresolved_neighbour(address.ip()).await {
         let message = format!("{failure}: no ARP/NDP reply");
         let remedy = format!("start {id}, or check the cables and switch ports of both hosts");
         return Some(Code::PeerUnreachable.condition(id, message, remedy));
@@ -167,7 +177,7 @@ fn unplugged_interface(subject: &Subject) -> Option<&str> {
 
 /// Whether the neighbour table shows that a host on the link does not answer ARP or NDP. The error of a connection
 /// cannot tell that, because a firewall can cause the same one.
-async fn is_absent(address: IpAddr) -> bool {
+async fn is_unresolved_neighbour(address: IpAddr) -> bool {
     let mut entries = neighbours::list().await.unwrap_or_default();
     entries.retain(|entry| entry.address == address);
     !entries.is_empty() && entries.iter().all(|entry| !entry.is_resolved)
@@ -180,10 +190,10 @@ struct BackendProbe<'a> {
     error: Option<String>,
 }
 
-/// Connects to the TCP backends that no agent is checking.
+/// Connects to up to [`MAX_TARGETS`] TCP backends that no agent is checking, and returns a finding for each that fails.
 pub(super) async fn backends(subject: &Subject) -> Vec<Condition> {
     let targets = unchecked_backends(subject);
-    let mut found = Vec::from_iter(truncation(Topic::Backend, targets.len()));
+    let mut found = Vec::from_iter(truncation_notice(Topic::Backend, targets.len()));
 
     let attempts: Vec<_> =
         targets.iter().take(MAX_TARGETS).map(|(_, address)| probe_listener(*address)).collect();
@@ -195,19 +205,27 @@ pub(super) async fn backends(subject: &Subject) -> Vec<Condition> {
         probes.push(BackendProbe { balancer, address, error });
     }
 
-    for group in probes.chunk_by(|one, next| one.balancer == next.balancer) {
-        let mut failures = Vec::new();
-        for probe in group {
-            if let Some(error) = &probe.error {
-                failures.push((probe.address, Code::BackendUnhealthy, error.as_str()));
-            }
-        }
-        found.extend(diagnosis::backends(group[0].balancer, &failures, group.len()));
+    for probes_of_balancer in probes.chunk_by(|one, next| one.balancer == next.balancer) {
+        found.extend(failed_backends(probes_of_balancer));
     }
     found
 }
 
-/// The TCP backends that no agent is checking, each with the name of its load balancer.
+/// A finding for each failure among the `probes` of one load balancer's backends.
+fn failed_backends(probes: &[BackendProbe<'_>]) -> Vec<Condition> {
+    let Some(first) = probes.first() else { return Vec::new() };
+
+    let mut failures = Vec::new();
+    for probe in probes {
+        if let Some(error) = &probe.error {
+            failures.push((probe.address, Code::BackendUnhealthy, error.as_str()));
+        }
+    }
+    diagnosis::backends(first.balancer, &failures, probes.len())
+}
+
+/// The TCP backends that no agent is checking, each with the name of its load balancer. That is all of them if the
+/// agent is not running, and otherwise those of proxies without a health check.
 fn unchecked_backends(subject: &Subject) -> Vec<(&str, SocketAddr)> {
     let mut targets = Vec::new();
     for balancer in &subject.config.load_balancers {

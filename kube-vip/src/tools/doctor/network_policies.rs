@@ -34,7 +34,8 @@ impl NetworkPolicies {
         Ok(Self { policies, node_networks })
     }
 
-    /// The name of a policy that admits nodes to a port of the Service, which no policy opens to everyone.
+    /// Finds a NetworkPolicy that admits the nodes' addresses to a port of the Service's Pods, while no policy opens
+    /// that port to everyone. Returns its name.
     pub(super) async fn admitting_nodes(
         &self,
         client: &Client,
@@ -43,14 +44,16 @@ impl NetworkPolicies {
         let namespace = text(&service["metadata"]["namespace"]);
         let mut policies: Vec<_> = self.policies.iter().collect();
         policies.retain(|policy| policy["metadata"]["namespace"] == namespace);
+        // With the traffic policy `Local`, the Pods already see their clients' addresses instead of the nodes'.
         if policies.is_empty() || service["spec"]["externalTrafficPolicy"] == "Local" {
             return Ok(None);
         }
 
         let Some(labels) = pod_labels(client, service).await? else { return Ok(None) };
         policies.retain(|policy| selects(&policy["spec"]["podSelector"], &labels));
-        Ok(items(&service["spec"]["ports"])
-            .find_map(|port| self.policy_admitting_nodes(&policies, port)))
+
+        let mut ports = items(&service["spec"]["ports"]);
+        Ok(ports.find_map(|port| self.policy_admitting_nodes(&policies, port)))
     }
 
     /// The name of a policy that admits nodes to a Service's port; `None` if none does, or if one admits everyone.
@@ -66,7 +69,7 @@ impl NetworkPolicies {
                 if admits_everyone {
                     return None;
                 }
-                if blocks.iter().any(|block| self.has_node(block)) {
+                if blocks.iter().any(|block| self.overlaps_nodes(block)) {
                     found = Some(text(&policy["metadata"]["name"]));
                 }
             }
@@ -74,22 +77,25 @@ impl NetworkPolicies {
         found
     }
 
-    fn has_node(&self, block: &IpNet) -> bool {
+    fn overlaps_nodes(&self, block: &IpNet) -> bool {
         self.node_networks.iter().any(|network| block.contains(network) || network.contains(block))
     }
 }
 
-/// The labels of one of the Service's Pods, or else its selector.
+/// The labels of one of the Service's Pods, or its selector if it has no Pod. `None` if it has no selector.
 async fn pod_labels(client: &Client, service: &Value) -> Result<Option<Value>> {
     let Some(selector) = service["spec"]["selector"].as_object() else { return Ok(None) };
     let terms: Vec<_> =
         selector.iter().map(|(key, value)| format!("{key}={}", text(value))).collect();
 
     let path = format!("/api/v1/namespaces/{}/pods", text(&service["metadata"]["namespace"]));
-    Ok(Some(match list(client, &path, Query::Labels(&terms.join(","))).await?.first() {
+    let pods = list(client, &path, Query::Labels(&terms.join(","))).await?;
+
+    let labels = match pods.first() {
         Some(pod) => pod["metadata"]["labels"].clone(),
-        None => selector.clone().into(),
-    }))
+        None => Value::Object(selector.clone()),
+    };
+    Ok(Some(labels))
 }
 
 /// Whether a NetworkPolicy's ingress rule may apply to a Service's port. Port names are not resolved, so a named port

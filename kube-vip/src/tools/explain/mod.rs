@@ -1,5 +1,5 @@
-//! Explains how this host would handle a packet: a [dry run](crate::drivers::dataplane::DryRun) of the eBPF program, annotated
-//! with names from the agent's status.
+//! Explains how this host would handle a packet: a [dry run](crate::drivers::dataplane::DryRun) of the eBPF
+//! program, annotated with names from the agent's status.
 
 mod packet;
 mod simulation;

@@ -1,7 +1,8 @@
 //! Builds the simulated frame and parses the eBPF program's output.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use bytes::BufMut as _;
 use serde::Serialize;
 
 use crate::drivers::dataplane::Flow;
@@ -43,13 +44,24 @@ pub struct Packet {
     pub goes_on: bool,
 }
 
-const ETHERNET_HEADER: usize = 14;
+const ETHERNET_HEADER_LENGTH: usize = 14;
+const SOURCE_MAC_OFFSET: usize = 6;
 const ETHER_TYPE_OFFSET: usize = 12;
-const IPV4: [u8; 2] = [0x08, 0x00];
-const IPV6: [u8; 2] = [0x86, 0xdd];
+const ETHER_TYPE_IPV4: [u8; 2] = [0x08, 0x00];
+const ETHER_TYPE_IPV6: [u8; 2] = [0x86, 0xdd];
+
+const IPV4_HEADER_LENGTH: usize = 20;
+const IPV4_SOURCE_OFFSET: usize = 12;
+const IPV4_DESTINATION_OFFSET: usize = 16;
+
+const IPV6_HEADER_LENGTH: usize = 40;
+const IPV6_SOURCE_OFFSET: usize = 8;
+const IPV6_DESTINATION_OFFSET: usize = 24;
+
+const TTL: u8 = 64;
 
 /// Placeholder source MAC address that no real host uses.
-pub(super) const SENDER: Mac = Mac([0x02, 0, 0, 0, 0, 0]);
+pub(super) const CLIENT_MAC: Mac = Mac([0x02, 0, 0, 0, 0, 0]);
 
 impl Packet {
     /// The packet's addresses, ports and IP protocol number, as the data plane identifies its connection.
@@ -82,72 +94,126 @@ impl Packet {
         }
     }
 
-    /// Builds an Ethernet frame addressed to `own`. Checksums are zero, because the eBPF programs only update them
-    /// incrementally.
-    pub fn frame(&self, own: Mac) -> Vec<u8> {
-        const TTL: u8 = 64;
-
-        let transport = self.transport();
-        let length = transport.len() as u16;
+    /// Builds the packet as an Ethernet frame that is addressed to `own_mac`. Checksums are zero, because the eBPF
+    /// programs only update them incrementally.
+    pub fn frame(&self, own_mac: Mac) -> Vec<u8> {
+        let transport = self.transport_header();
+        let payload_length = transport.len() as u16;
         let protocol = self.flow().protocol;
 
-        let mut frame = [own.0, SENDER.0].concat();
-        match (self.client.ip(), self.destination.ip()) {
+        let (ether_type, ip_header) = match (self.client.ip(), self.destination.ip()) {
             (IpAddr::V4(client), IpAddr::V4(destination)) => {
-                frame.extend(IPV4);
-                // Version 4, and a header of five words.
-                frame.extend([0x45, 0]);
-                frame.extend((20 + length).to_be_bytes());
-                // Identification and fragment offset, TTL, protocol and checksum.
-                frame.extend([0, 0, 0, 0, TTL, protocol, 0, 0]);
-                frame.extend(client.octets());
-                frame.extend(destination.octets());
+                (ETHER_TYPE_IPV4, ipv4_header(client, destination, protocol, payload_length))
             }
             (client, destination) => {
-                frame.extend(IPV6);
-                // Version 6, without traffic class or flow label.
-                frame.extend([0x60, 0, 0, 0]);
-                frame.extend(length.to_be_bytes());
-                frame.extend([protocol, TTL]);
-                frame.extend(v6(client));
-                frame.extend(v6(destination));
+                (ETHER_TYPE_IPV6, ipv6_header(client, destination, protocol, payload_length))
             }
-        }
+        };
 
+        let Mac(destination_mac) = own_mac;
+        let Mac(source_mac) = CLIENT_MAC;
+        let mut frame = [destination_mac, source_mac].concat();
+        frame.extend(ether_type);
+        frame.extend(ip_header);
         frame.extend(transport);
         frame
     }
 
-    /// Builds the shortest transport header: the ports and the fields that follow them, or an ICMP echo request.
-    /// With `goes_on`, it continues a connection instead of opening one.
-    fn transport(&self) -> Vec<u8> {
+    /// Builds the shortest header of the packet's protocol. The packet has no payload.
+    fn transport_header(&self) -> Vec<u8> {
+        match self.protocol {
+            Protocol::Tcp => self.tcp_header(),
+            Protocol::Udp => self.udp_header(),
+            Protocol::Sctp => self.sctp_header(),
+            Protocol::Icmp => self.echo_request(),
+        }
+    }
+
+    /// The source and destination port, with which TCP, UDP and SCTP headers start.
+    fn port_fields(&self) -> Vec<u8> {
+        [self.client.port(), self.destination.port()].map(u16::to_be_bytes).concat()
+    }
+
+    /// Builds a TCP header: an ACK if the packet continues a connection, and otherwise a SYN.
+    fn tcp_header(&self) -> Vec<u8> {
         const SYN: u8 = 2;
         const ACK: u8 = 16;
-        const INIT: u8 = 1;
-        const DATA: u8 = 0;
-        const ECHO4: u8 = 8;
-        const ECHO6: u8 = 128;
 
-        let ports = [self.client.port(), self.destination.port()].map(u16::to_be_bytes).concat();
-        let rest: &[u8] = match (self.protocol, self.goes_on) {
-            // Sequence and acknowledgement numbers, data offset, flags, window, checksum and urgent pointer.
-            (Protocol::Tcp, false) => &[0, 0, 0, 0, 0, 0, 0, 0, 0x50, SYN, 0xff, 0xff, 0, 0, 0, 0],
-            (Protocol::Tcp, true) => &[0, 0, 0, 0, 0, 0, 0, 0, 0x50, ACK, 0xff, 0xff, 0, 0, 0, 0],
-            // Length and checksum.
-            (Protocol::Udp, _) => &[0, 8, 0, 0],
-            // Verification tag and checksum, then a chunk's type, flags and length.
-            (Protocol::Sctp, false) => &[0, 0, 0, 0, 0, 0, 0, 0, INIT, 0, 0, 4],
-            (Protocol::Sctp, true) => &[0, 0, 0, 0, 0, 0, 0, 0, DATA, 0, 0, 4],
-            (Protocol::Icmp, _) if self.client.is_ipv4() => {
-                return vec![ECHO4, 0, 0, 0, 0, 0, 0, 0];
-            }
-            (Protocol::Icmp, _) => return vec![ECHO6, 0, 0, 0, 0, 0, 0, 0],
-        };
-        [&ports[..], rest].concat()
+        let mut header = self.port_fields();
+        header.put_u32(0); // Sequence number
+        header.put_u32(0); // Acknowledgement number
+        header.put_u8(0x50); // Data offset: five words
+        header.put_u8(if self.goes_on { ACK } else { SYN });
+        header.put_u16(u16::MAX); // Window
+        header.put_u16(0); // Checksum
+        header.put_u16(0); // Urgent pointer
+        header
+    }
+
+    fn udp_header(&self) -> Vec<u8> {
+        let mut header = self.port_fields();
+        header.put_u16(8); // Length, of the header alone
+        header.put_u16(0); // Checksum
+        header
+    }
+
+    /// Builds an SCTP header with an empty chunk: DATA if the packet continues a connection, and otherwise INIT.
+    fn sctp_header(&self) -> Vec<u8> {
+        const DATA: u8 = 0;
+        const INIT: u8 = 1;
+
+        let mut header = self.port_fields();
+        header.put_u32(0); // Verification tag
+        header.put_u32(0); // Checksum
+        header.put_u8(if self.goes_on { DATA } else { INIT });
+        header.put_u8(0); // Chunk flags
+        header.put_u16(4); // Chunk length
+        header
+    }
+
+    /// Builds an ICMP or ICMPv6 echo request, in which all fields but the type are zero.
+    fn echo_request(&self) -> Vec<u8> {
+        const ICMP_ECHO_REQUEST: u8 = 8;
+        const ICMPV6_ECHO_REQUEST: u8 = 128;
+
+        let icmp_type = if self.client.is_ipv4() { ICMP_ECHO_REQUEST } else { ICMPV6_ECHO_REQUEST };
+        vec![icmp_type, 0, 0, 0, 0, 0, 0, 0]
     }
 }
 
-fn v6(ip: IpAddr) -> [u8; 16] {
+/// Builds an IPv4 header without options or checksum.
+fn ipv4_header(
+    source: Ipv4Addr,
+    destination: Ipv4Addr,
+    protocol: u8,
+    payload_length: u16,
+) -> Vec<u8> {
+    let mut header = Vec::new();
+    header.put_u8(0x45); // Version 4, and a header of five words
+    header.put_u8(0); // Type of service
+    header.put_u16(IPV4_HEADER_LENGTH as u16 + payload_length);
+    header.put_u32(0); // Identification, flags and fragment offset
+    header.put_u8(TTL);
+    header.put_u8(protocol);
+    header.put_u16(0); // Checksum
+    header.put_slice(&source.octets());
+    header.put_slice(&destination.octets());
+    header
+}
+
+/// Builds an IPv6 header. An IPv4 address is written in its IPv4-mapped form.
+fn ipv6_header(source: IpAddr, destination: IpAddr, protocol: u8, payload_length: u16) -> Vec<u8> {
+    let mut header = Vec::new();
+    header.put_u32(0x6000_0000); // Version 6, without traffic class or flow label
+    header.put_u16(payload_length);
+    header.put_u8(protocol);
+    header.put_u8(TTL);
+    header.put_slice(&ipv6_octets(source));
+    header.put_slice(&ipv6_octets(destination));
+    header
+}
+
+fn ipv6_octets(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
         IpAddr::V6(ip) => ip.octets(),
@@ -157,8 +223,8 @@ fn v6(ip: IpAddr) -> [u8; 16] {
 /// The addresses in a frame's headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Headers {
-    pub(super) to: Mac,
-    pub(super) from: Mac,
+    pub(super) destination_mac: Mac,
+    pub(super) source_mac: Mac,
     /// The port is meaningless for a tunnelled packet.
     pub(super) source: SocketAddr,
     pub(super) destination: SocketAddr,
@@ -168,20 +234,23 @@ impl Headers {
     /// Reads the MAC addresses, IP addresses and ports of an Ethernet frame, assuming that it has no IP options or
     /// extension headers. Returns `None` if the Ethernet or IP header is truncated.
     pub(super) fn parse(frame: &[u8]) -> Option<Self> {
-        let packet = frame.get(ETHERNET_HEADER..)?;
-        let is_ipv4 = frame[ETHER_TYPE_OFFSET..ETHERNET_HEADER] == IPV4;
-        // The numbers are the offsets of the two addresses in the IP header, and its length.
-        let (source, destination, ip_header_length) = if is_ipv4 {
-            (ipv4_at(packet, 12)?, ipv4_at(packet, 16)?, 20)
+        let packet = frame.get(ETHERNET_HEADER_LENGTH..)?;
+        let is_ipv4 = frame[ETHER_TYPE_OFFSET..ETHERNET_HEADER_LENGTH] == ETHER_TYPE_IPV4;
+        let (source_ip, destination_ip) = if is_ipv4 {
+            (ipv4_at(packet, IPV4_SOURCE_OFFSET)?, ipv4_at(packet, IPV4_DESTINATION_OFFSET)?)
         } else {
-            (ipv6_at(packet, 8)?, ipv6_at(packet, 24)?, 40)
+            (ipv6_at(packet, IPV6_SOURCE_OFFSET)?, ipv6_at(packet, IPV6_DESTINATION_OFFSET)?)
         };
 
+        // The two ports are the first fields after the IP header.
+        let source_port_offset = if is_ipv4 { IPV4_HEADER_LENGTH } else { IPV6_HEADER_LENGTH };
+        let destination_port_offset = source_port_offset + size_of::<u16>();
+
         Some(Self {
-            to: Mac(*frame.first_chunk()?),
-            from: Mac(*frame[6..].first_chunk()?),
-            source: SocketAddr::new(source, port_at(packet, ip_header_length)),
-            destination: SocketAddr::new(destination, port_at(packet, ip_header_length + 2)),
+            destination_mac: Mac(*frame.first_chunk()?),
+            source_mac: Mac(*frame[SOURCE_MAC_OFFSET..].first_chunk()?),
+            source: SocketAddr::new(source_ip, port_at(packet, source_port_offset)),
+            destination: SocketAddr::new(destination_ip, port_at(packet, destination_port_offset)),
         })
     }
 }
@@ -215,7 +284,12 @@ mod tests {
                 for goes_on in [false, true] {
                     let packet = Packet { protocol, client, destination, goes_on };
                     let own = Mac([2, 0, 0, 0, 0, 9]);
-                    let seen = Headers { to: own, from: SENDER, source: client, destination };
+                    let seen = Headers {
+                        destination_mac: own,
+                        source_mac: CLIENT_MAC,
+                        source: client,
+                        destination,
+                    };
                     assert_eq!(Headers::parse(&packet.frame(own)), Some(seen), "{packet:?}");
                 }
             }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use kube_vip_common::stats::Reason;
 use nix::net::if_::{if_indextoname, if_nametoindex};
 
-use super::packet::{Headers, SENDER};
+use super::packet::{CLIENT_MAC, Headers};
 use super::{Backend, Decision, Explanation, Frontend, Owner, Packet, Record};
 use crate::drivers::dataplane::{Action, DryRun, FlowRecord, Live, Outcome, TableLookup};
 use crate::status::{BackendStatus, Status, VipStatus};
@@ -22,29 +22,32 @@ pub fn explain(
     dry_run: &mut DryRun,
 ) -> anyhow::Result<Explanation> {
     let flow = packet.flow();
-    let live = dry_run.live();
+    let live_maps = dry_run.live();
     let client = packet.client.ip();
     ensure!(
-        !live.is_here(client)?,
+        !live_maps.is_here(client)?,
         "{client} is this host itself: local clients are redirected to a backend when they \
          connect (see `kube-vip status`); specify a remote client"
     );
 
     let vip = status.vips.iter().find(|vip| vip.address == packet.destination.ip());
     let interface = arrival_interface(status, vip)?;
-    let index = interface_index(interface)?;
-    let own_mac = live.own_mac(index)?;
-    let own_mac =
-        own_mac.with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
+    let ifindex = interface_index(interface)?;
+    let own_mac = live_maps
+        .own_mac(ifindex)?
+        .with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
 
-    let known = live.known(&flow)?;
-    let chosen = live.chosen(&flow)?;
+    // Read the connection's entry in the flow tables, and the backend that a new connection would get.
+    let flow_record = live_maps.known(&flow)?;
+    let table_lookup = live_maps.chosen(&flow)?;
+
     // An established connection is simulated by a later packet instead of its first.
-    let goes_on = known.is_some_and(|known| !matches!(known, FlowRecord::HalfOpen(_)));
-    let packet = Packet { goes_on, ..packet };
-    let outcome = dry_run.run(&packet.frame(own_mac), &flow, index)?;
+    let is_established =
+        flow_record.is_some_and(|record| !matches!(record, FlowRecord::HalfOpen(_)));
+    let packet = Packet { goes_on: is_established, ..packet };
+    let outcome = dry_run.run(&packet.frame(own_mac), &flow, ifindex)?;
 
-    let names = Names { packet, status, live: dry_run.live() };
+    let describer = Describer { packet, status, live: dry_run.live() };
     Ok(Explanation {
         host: status.host.clone(),
         protocol: packet.protocol,
@@ -52,9 +55,9 @@ pub fn explain(
         client: packet.client,
         destination: packet.destination,
         owner: vip.map(owner),
-        frontend: chosen.map(|chosen| names.frontend(chosen)),
-        record: known.map(|known| names.record(known)),
-        way: names.decision(&outcome, interface)?,
+        frontend: table_lookup.map(|lookup| describer.frontend(lookup)),
+        record: flow_record.map(|record| describer.record(record)),
+        way: describer.decision(&outcome, interface)?,
         interface: interface.clone(),
         counters: outcome.counted,
     })
@@ -92,35 +95,38 @@ fn describe_backend(backends: &[BackendStatus], address: SocketAddr) -> Backend 
     Backend { address, host, way: known.map(|backend| backend.way) }
 }
 
-/// Resolves addresses to the names in the agent's status.
-struct Names<'a> {
+/// Describes the results of a simulation, with the names from the agent's status.
+struct Describer<'a> {
     packet: Packet,
     status: &'a Status,
     live: &'a Live,
 }
 
-impl Names<'_> {
+impl Describer<'_> {
     /// Describes the result of the data plane's lookup in a frontend's hash table, with names from the agent's status.
-    fn frontend(&self, TableLookup { slot, slots, backend, stays }: TableLookup) -> Frontend {
-        // A frontend added since the status was fetched has no name.
-        let known = self.status.frontends.iter().find(|frontend| {
+    fn frontend(&self, lookup: TableLookup) -> Frontend {
+        let TableLookup { slot, slots, backend, stays: has_affinity } = lookup;
+
+        // A frontend that was added after the status was fetched is not in it, and gets an empty name.
+        let frontend_status = self.status.frontends.iter().find(|frontend| {
             let address = SocketAddr::new(frontend.address, frontend.port);
             address == self.packet.destination && frontend.protocol == self.packet.protocol.name()
         });
-        let backends = known.map(|known| known.backends.as_slice()).unwrap_or_default();
+        let backends =
+            frontend_status.map(|frontend| frontend.backends.as_slice()).unwrap_or_default();
 
         Frontend {
-            name: known.map(|known| known.name.clone()).unwrap_or_default(),
+            name: frontend_status.map(|frontend| frontend.name.clone()).unwrap_or_default(),
             backends: backends.iter().filter(|backend| backend.share > 0.0).count(),
             slots,
             slot,
             backend: backend.map(|address| describe_backend(backends, address)),
-            stays,
+            stays: has_affinity,
         }
     }
 
-    fn record(&self, known: FlowRecord) -> Record {
-        match known {
+    fn record(&self, record: FlowRecord) -> Record {
+        match record {
             FlowRecord::Delivered(server) => Record::Delivered(server),
             FlowRecord::HalfOpen(server) => Record::HalfOpen(server),
             FlowRecord::Translated(server) => Record::Translated(server),
@@ -134,45 +140,66 @@ impl Names<'_> {
         peer.map_or_else(|| address.to_string(), |peer| peer.id.clone())
     }
 
-    /// Works out what the eBPF program has done with the simulated packet, by comparing its output frame with the
-    /// input. `arrived` is the interface on which the packet came in.
-    fn decision(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
-        let Packet { client, destination, .. } = self.packet;
+    /// Works out what the eBPF program has done with the simulated packet, from its action and by comparing its output
+    /// frame with the input.
+    fn decision(&self, outcome: &Outcome, arrival_interface: &str) -> anyhow::Result<Decision> {
+        let input = &self.packet;
         if outcome.action == Action::Drop {
             return Ok(Decision::Dropped);
         }
         let Some(output) = Headers::parse(&outcome.frame) else { return Ok(Decision::Dropped) };
 
+        // The kernel gets the packet, either unchanged or rewritten for a local backend.
         if outcome.action == Action::Pass {
-            if output.destination == destination {
+            if output.destination == input.destination {
                 return Ok(Decision::Passed);
             }
-            let client = (output.source != client).then_some(output.source);
-            return Ok(Decision::Delivered { backend: output.destination, client });
-        }
-        // The frame goes back to the simulated client.
-        if output.to == SENDER {
-            return Ok(Decision::Answered);
+            let rewritten_client = (output.source != input.client).then_some(output.source);
+            return Ok(Decision::Delivered {
+                backend: output.destination,
+                client: rewritten_client,
+            });
         }
 
-        let hop = self.live.next_hop(output.from, output.to, client.is_ipv4())?;
-        let interface = match hop {
+        // The frame is sent out, either back to the simulated client or on to another host.
+        if output.destination_mac == CLIENT_MAC {
+            return Ok(Decision::Answered);
+        }
+        self.forwarding_decision(outcome, &output, arrival_interface)
+    }
+
+    /// Describes how the eBPF program has sent the simulated packet on to another host: with NAT, in a tunnel, or with
+    /// only new MAC addresses. `output` has the headers of the frame that it has sent.
+    fn forwarding_decision(
+        &self,
+        outcome: &Outcome,
+        output: &Headers,
+        arrival_interface: &str,
+    ) -> anyhow::Result<Decision> {
+        let is_ipv4 = self.packet.client.is_ipv4();
+        let next_hop = self.live.next_hop(output.source_mac, output.destination_mac, is_ipv4)?;
+
+        // Only a redirected frame can leave through another interface than it has arrived on.
+        let interface = match next_hop {
             Some(hop) if outcome.action == Action::Redirect => {
                 if_indextoname(hop.interface)?.into_string()?
             }
-            _ => arrived.to_owned(),
+            _ => arrival_interface.to_owned(),
         };
 
         let tunnel = outcome.counted.contains(&Reason::Tunnelled);
-        if !tunnel && output.destination != destination {
-            let Headers { source, destination, .. } = output;
-            return Ok(Decision::Translated { source, destination, interface });
+        if !tunnel && output.destination != self.packet.destination {
+            return Ok(Decision::Translated {
+                source: output.source,
+                destination: output.destination,
+                interface,
+            });
         }
 
-        // With a tunnel, the next hop may be a router, so use the outer destination.
-        let host =
-            if tunnel { Some(output.destination.ip()) } else { hop.and_then(|hop| hop.host) };
-        let host = host.map(|address| self.host(address));
-        Ok(Decision::Forwarded { host, mac: output.to.to_string(), interface, tunnel })
+        // With a tunnel, the next hop may be a router, so the outer destination address identifies the host.
+        let host_address =
+            if tunnel { Some(output.destination.ip()) } else { next_hop.and_then(|hop| hop.host) };
+        let host = host_address.map(|address| self.host(address));
+        Ok(Decision::Forwarded { host, mac: output.destination_mac.to_string(), interface, tunnel })
     }
 }

@@ -9,6 +9,7 @@ use super::{Backend, Decision, Explanation, Frontend, Owner, Protocol, Record};
 use crate::status::BackendPath;
 
 impl Display for Explanation {
+    /// Writes a line that describes the packet, and then one for each stage that applies to it.
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Self { protocol, packet, interface, host, .. } = self;
         let client = self.format_endpoint(self.client);
@@ -48,9 +49,9 @@ impl Explanation {
         match &self.owner {
             Some(Owner { everyone: true, .. }) => "any node, by the router's choice".to_owned(),
             Some(Owner { here: true, remaining_ms, .. }) => {
-                let left =
-                    remaining_ms.map(|left| format!(" ({:.1} s left)", left as f64 / 1000.0));
-                format!("{}, this host{}", self.host, left.unwrap_or_default())
+                let time_left =
+                    remaining_ms.map(|millis| format!(" ({:.1} s left)", millis as f64 / 1000.0));
+                format!("{}, this host{}", self.host, time_left.unwrap_or_default())
             }
             Some(Owner { host: Some(host), .. }) => {
                 format!("{host}; a packet that still reaches this host is handled as follows")
@@ -84,6 +85,7 @@ impl Explanation {
         let frontend = self.frontend.as_ref()?;
         let is_vip = self.owner.is_some();
         let target = match &frontend.backend {
+            // A port that is left to kube-proxy has its own address as the backend.
             Some(Backend { address, .. }) if is_vip && *address == self.destination => {
                 "this node's service proxy; `kube-vip status` shows why".to_owned()
             }
@@ -148,22 +150,24 @@ impl Explanation {
     fn describe_next_host(&self) -> Option<String> {
         let Decision::Forwarded { host, .. } = &self.way else { return None };
         let host = host.as_deref().unwrap_or("that host");
+
+        // The counters show if the packet goes to another host than that of its slot's backend.
         if self.counters.contains(&Reason::StrayLed) {
             return Some(format!("{host} has reported this connection and delivers the packet"));
         }
         if self.counters.contains(&Reason::SecondChance) {
             return Some(format!("connection unknown on this host; trying {host} (second chance)"));
         }
-        let backend = self.frontend.as_ref()?.backend.as_ref()?;
 
-        Some(match backend {
-            Backend { host: Some(backend_host), address, .. } if backend_host == host => {
-                format!("{host} delivers it to {address}, or to the connection's existing backend")
-            }
-            Backend { address, .. } => {
-                format!("{host} owns the VIP and applies NAT to {address}")
-            }
-        })
+        let backend = self.frontend.as_ref()?.backend.as_ref()?;
+        let address = backend.address;
+        if backend.host.as_deref() == Some(host) {
+            Some(format!(
+                "{host} delivers it to {address}, or to the connection's existing backend"
+            ))
+        } else {
+            Some(format!("{host} owns the VIP and applies NAT to {address}"))
+        }
     }
 
     /// Describes how the backend's replies reach the client, if that is known.
@@ -264,7 +268,8 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
             remaining_ms: None,
         });
         if let Some(Frontend { backend: Some(backend), .. }) = &mut explanation.frontend {
-            (backend.host, backend.way) = (None, Some(BackendPath::Nat));
+            backend.host = None;
+            backend.way = Some(BackendPath::Nat);
         }
         let text = explanation.to_string();
         assert!(text.contains("n2 owns the VIP and applies NAT to 10.77.0.12:8080"), "{text}");

@@ -8,6 +8,7 @@ use super::report::{Cluster, Report};
 use super::{Subject, name_of, read};
 use crate::settings::Mode;
 use crate::status::{Code, Condition};
+use crate::text::words::abridge;
 
 const MIN_KERNEL: (u32, u32) = (5, 10);
 
@@ -55,18 +56,18 @@ pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<
     Ok(())
 }
 
-fn has_daemon_set(subject: &Subject<'_>, part: &str) -> bool {
+fn has_daemon_set(subject: &Subject<'_>, name_part: &str) -> bool {
     subject
         .daemon_sets
         .iter()
-        .any(|daemon_set| text(&daemon_set["metadata"]["name"]).contains(part))
+        .any(|daemon_set| text(&daemon_set["metadata"]["name"]).contains(name_part))
 }
 
 /// Guesses the cluster's network plugins from the name of each DaemonSet, or else from flannel's node annotation.
 fn network_plugins(subject: &Subject<'_>) -> Vec<&'static str> {
     let mut plugins = Vec::new();
-    for (part, plugin) in PLUGINS {
-        if has_daemon_set(subject, part) {
+    for (name_part, plugin) in PLUGINS {
+        if has_daemon_set(subject, name_part) {
             plugins.push(plugin);
         }
     }
@@ -89,7 +90,8 @@ async fn kube_proxy_config(subject: &Subject<'_>) -> Result<Value> {
     Ok(serde_saphyr::from_str(text(&map["data"]["config.conf"])).unwrap_or_default())
 }
 
-/// The name of the cluster's service proxy, with its mode if that is known; `None` if none is recognised.
+/// Recognises the cluster's service proxy: Cilium, Calico or kube-proxy, the last with its mode if that is known.
+/// `proxy_config` is kube-proxy's configuration, and `version` that of the API server.
 async fn service_proxy(
     subject: &Subject<'_>,
     proxy_config: &Value,
@@ -102,16 +104,19 @@ async fn service_proxy(
         }
     }
 
-    let felix =
+    // Felix is the agent of Calico.
+    let felix_configs =
         read(client, "/apis/crd.projectcalico.org/v1/felixconfigurations", Query::All).await?;
-    if felix.iter().any(|config| config["spec"]["bpfEnabled"] == true) {
+    if felix_configs.iter().any(|config| config["spec"]["bpfEnabled"] == true) {
         return Ok(Some("Calico (eBPF)".to_owned()));
     }
 
+    // K3s and RKE2 run kube-proxy without a DaemonSet.
     let is_built_in = version.contains("+k3s") || version.contains("+rke2");
     if !has_daemon_set(subject, "kube-proxy") && !is_built_in {
         return Ok(None);
     }
+
     Ok(Some(match proxy_config["mode"].as_str() {
         Some("") => "kube-proxy (iptables)".to_owned(),
         Some(mode) => format!("kube-proxy ({mode})"),
@@ -121,21 +126,18 @@ async fn service_proxy(
 
 /// One finding for all nodes whose kernel is too old for the eBPF programs; `None` if there are none.
 fn old_kernels(nodes: &[Value]) -> Option<Condition> {
-    let mut old = Vec::new();
+    let mut old_nodes = Vec::new();
     for node in nodes {
         let release = text(&node["status"]["nodeInfo"]["kernelVersion"]);
         if kernel_version(release).is_some_and(|version| version < MIN_KERNEL) {
-            old.push(format!("{} ({release})", name_of(node)));
+            old_nodes.push(format!("{} ({release})", name_of(node)));
         }
     }
-    if old.is_empty() {
+    if old_nodes.is_empty() {
         return None;
     }
 
-    let mut names = old[..old.len().min(MAX_NAMES)].join(", ");
-    if old.len() > MAX_NAMES {
-        names += &format!(" and {} more", old.len() - MAX_NAMES);
-    }
+    let names = abridge(&old_nodes, MAX_NAMES);
     let (major, minor) = MIN_KERNEL;
     let message = format!("the eBPF programs need Linux {major}.{minor}, which {names} lack");
     Some(Code::OldKernel.about("nodes", message))

@@ -16,7 +16,7 @@ use serde_json::Value;
 pub(crate) use self::report::Report;
 use super::doctor;
 use crate::settings::{self, Manager, ManagerOptions, Takeover};
-use crate::sources::kubernetes::balancers::{Identity, foresee};
+use crate::sources::kubernetes::balancers::{Foresight, Identity, foresee};
 use crate::status::{Code, Condition, Severity};
 
 /// The installation to examine.
@@ -40,7 +40,7 @@ impl Proposal {
 /// What several checks need.
 struct Subject<'a> {
     proposal: &'a Proposal,
-    rules: &'a settings::Services,
+    service_settings: &'a settings::Services,
     server: &'a Access,
     client: Client,
     nodes: Nodes,
@@ -53,35 +53,29 @@ struct Subject<'a> {
 impl Subject<'_> {
     /// Whether the agents are meant to replace the other load balancers.
     fn takes_over(&self) -> bool {
-        self.proposal.options.takeover == Takeover::Requested || self.rules.metallb.is_some()
+        self.proposal.options.takeover == Takeover::Requested
+            || self.service_settings.metallb.is_some()
     }
 }
 
 /// Reads the cluster, and reports what installing `proposal` would do to it.
 pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<Report> {
-    // An agent would take this from its service account.
+    // An agent would keep its Lease in the namespace of its Pod, which it learns from its service account.
     let namespace = proposal.namespace().to_owned();
-    if let Some(rules) = &mut proposal.manager.services {
-        rules.lease.fallback_namespace = namespace;
+    if let Some(services) = &mut proposal.manager.services {
+        services.lease.fallback_namespace = namespace;
     }
 
     let subject = read_cluster(&proposal, server).await?;
-    let identity = Identity::new(&proposal.manager, &proposal.options)?.context(NO_SERVICES)?;
+    let prediction = predict_balancers(&subject).await?;
 
-    let mut watched = subject.services.clone();
-    if let Some(namespace) = &subject.rules.namespace {
-        watched.retain(|service| service["metadata"]["namespace"] == **namespace);
-    }
-    let foresight =
-        foresee(server, &identity, survey::services(&watched), subject.nodes.clone()).await?;
-
-    let mut report = Report::new(&foresight, &proposal.manager);
-    let policy = pools::policy(&subject);
-    services::check(&subject, &foresight, &policy, &mut report).await?;
-    pools::check(&subject, &policy, &mut report).await?;
+    let mut report = Report::new(&prediction, &proposal.manager);
+    let address_pools = pools::policy(&subject);
+    services::check(&subject, &prediction, &address_pools, &mut report).await?;
+    pools::check(&subject, &address_pools, &mut report).await?;
     objects::check(&subject, &mut report).await?;
     environment::check(&subject, &mut report).await?;
-    if let Some(namespace) = &subject.rules.metallb {
+    if let Some(namespace) = &subject.service_settings.metallb {
         let is_running = false;
         report.findings.extend(doctor::metallb::check(namespace, server, is_running).await?);
     }
@@ -89,6 +83,20 @@ pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<R
     report.findings.sort();
     report.is_harmful = report.findings.iter().any(|finding| finding.severity == Severity::Error);
     Ok(report)
+}
+
+/// Predicts which other load balancers the new agents would find, and which Services they would leave to those.
+async fn predict_balancers(subject: &Subject<'_>) -> Result<Foresight> {
+    let Proposal { manager, options, .. } = subject.proposal;
+    let identity = Identity::new(manager, options)?.context(NO_SERVICES)?;
+
+    let mut watched_services = subject.services.clone();
+    if let Some(namespace) = &subject.service_settings.namespace {
+        watched_services.retain(|service| service["metadata"]["namespace"] == **namespace);
+    }
+
+    let services = survey::services(&watched_services);
+    foresee(subject.server, &identity, services, subject.nodes.clone()).await
 }
 
 const NO_SERVICES: &str = "these settings disable Services; unset the variable svc_enable";
@@ -103,7 +111,7 @@ async fn read_cluster<'a>(proposal: &'a Proposal, server: &'a Access) -> Result<
 
     Ok(Subject {
         proposal,
-        rules: proposal.manager.services.as_ref().context(NO_SERVICES)?,
+        service_settings: proposal.manager.services.as_ref().context(NO_SERVICES)?,
         server,
         nodes: survey::nodes(&node_objects),
         node_objects,

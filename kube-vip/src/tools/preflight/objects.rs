@@ -16,22 +16,13 @@ const RENAME: &str = "give this installation a name of its own with --installati
 
 /// Reports conflicts with other agents, and what applying would do to each object of the manifest.
 pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<()> {
-    let own_name = name_of(subject.proposal.document("DaemonSet"));
-    let own = agent_container(subject.proposal.document("DaemonSet")).and_then(agent_settings);
+    report.findings.extend(conflicts_with_other_agents(subject));
 
-    let mut is_upgrade = false;
-    for daemon_set in &subject.daemon_sets {
-        let Some(container) = agent_container(daemon_set) else { continue };
-        if name_of(daemon_set) == own_name {
-            is_upgrade = is_own_manifest(container);
-        } else if let Some(own) = &own {
-            report.findings.extend(shared_resource(own, &name_of(daemon_set), container));
-        }
-    }
-
+    let is_upgrade = is_already_installed(subject);
     for document in &subject.proposal.documents {
         let name = text(&document["metadata"]["name"]);
-        let existing = read(&subject.client, &collection(document), Query::Name(name)).await?.pop();
+        let existing =
+            read(&subject.client, &collection_path(document), Query::Name(name)).await?.pop();
         let action = match &existing {
             None => ObjectAction::Create,
             Some(existing) if is_applied(document, existing) => ObjectAction::Keep,
@@ -47,12 +38,39 @@ pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<
     Ok(())
 }
 
+/// A finding for each other kube-vip DaemonSet that uses an instance name or a port which the new agents would need.
+fn conflicts_with_other_agents(subject: &Subject<'_>) -> Vec<Condition> {
+    let new_daemon_set = subject.proposal.document("DaemonSet");
+    let new_name = name_of(new_daemon_set);
+    let Some(new_settings) = agent_container(new_daemon_set).and_then(agent_settings) else {
+        return Vec::new();
+    };
+
+    let mut findings = Vec::new();
+    for daemon_set in &subject.daemon_sets {
+        let Some(container) = agent_container(daemon_set) else { continue };
+        let name = name_of(daemon_set);
+        if name != new_name {
+            findings.extend(shared_resource(&new_settings, &name, container));
+        }
+    }
+    findings
+}
+
+/// Whether the manifest's DaemonSet already exists, and runs this implementation rather than Go kube-vip.
+fn is_already_installed(subject: &Subject<'_>) -> bool {
+    let name = name_of(subject.proposal.document("DaemonSet"));
+    let existing = subject.daemon_sets.iter().find(|daemon_set| name_of(daemon_set) == name);
+    existing.and_then(agent_container).is_some_and(is_own_manifest)
+}
+
 /// The API path that lists a document's kind.
-fn collection(document: &Value) -> String {
+fn collection_path(document: &Value) -> String {
     let version = text(&document["apiVersion"]);
     let root = if version == "v1" { "api" } else { "apis" };
     let scope = scope(document["metadata"]["namespace"].as_str());
 
+    // The path ends with the plural of the kind, such as `daemonsets` or `networkpolicies`.
     let kind = text(&document["kind"]).to_lowercase();
     match kind.strip_suffix('y') {
         Some(stem) => format!("/{root}/{version}/{scope}{stem}ies"),
@@ -81,12 +99,10 @@ fn is_applied(document: &Value, existing: &Value) -> bool {
 fn is_subset(wanted: &Value, actual: &Value) -> bool {
     match wanted {
         Value::Object(fields) => fields.iter().all(|(key, value)| is_subset(value, &actual[key])),
-        Value::Array(values) => {
-            values.len() == items(actual).count()
-                && values
-                    .iter()
-                    .zip(items(actual))
-                    .all(|(wanted, actual)| is_subset(wanted, actual))
+        Value::Array(elements) => {
+            let has_same_length = elements.len() == items(actual).count();
+            let mut pairs = elements.iter().zip(items(actual));
+            has_same_length && pairs.all(|(wanted, actual)| is_subset(wanted, actual))
         }
         _ => wanted == actual,
     }
@@ -117,15 +133,16 @@ fn foreign_object(document: &Value, existing: &Value, is_upgrade: bool) -> Optio
     lost_keys(&object, document, existing, is_upgrade)
 }
 
-/// The finding for the data keys that the `existing` object has and its `document` lacks.
+/// The finding for the keys that an `existing` ConfigMap has and that the manifest's `document` for it lacks. `object`
+/// is its name in the message, and `is_upgrade` says that kube-vip is already installed under that name.
 fn lost_keys(
     object: &str,
     document: &Value,
     existing: &Value,
     is_upgrade: bool,
 ) -> Option<Condition> {
-    let keys = existing["data"].as_object()?.keys().map(String::as_str);
-    let lost: Vec<_> = keys.filter(|key| document["data"][key].is_null()).collect();
+    let existing_keys = existing["data"].as_object()?.keys().map(String::as_str);
+    let lost: Vec<_> = existing_keys.filter(|key| document["data"][key].is_null()).collect();
     if lost.is_empty() {
         return None;
     }
@@ -137,6 +154,7 @@ fn lost_keys(
         let finding = conflict(object, message, "pass all pools with --pool");
         return Some(finding.with_severity(Severity::Warning));
     }
+
     let message = format!(
         "{object} has keys of kube-vip-cloud-provider ({keys}); installing can erase them, and \
          uninstalling deletes it"
@@ -162,13 +180,14 @@ fn agent_settings(container: &Value) -> Option<Manager> {
 fn shared_resource(own: &Manager, daemon_set: &str, container: &Value) -> Option<Condition> {
     let other = agent_settings(container)?;
 
-    // Go kube-vip has only the port for metrics.
-    let is_rust = is_own_manifest(container);
+    // Go kube-vip, the older implementation, has no instance name or peer port. Only its metrics port can conflict.
+    let is_go_kube_vip = !is_own_manifest(container);
     let own_metrics_port = own.prometheus_server.map(|address| address.port());
     let other_metrics_port = other.prometheus_server.map(|address| address.port());
-    let resource = if is_rust && other.instance == own.instance {
+
+    let resource = if !is_go_kube_vip && other.instance == own.instance {
         format!("the instance {}", own.instance)
-    } else if is_rust && other.peer_port == own.peer_port {
+    } else if !is_go_kube_vip && other.peer_port == own.peer_port {
         format!("port {}", own.peer_port)
     } else if let Some(port) = own_metrics_port
         && other_metrics_port == Some(port)

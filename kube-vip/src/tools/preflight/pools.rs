@@ -23,8 +23,9 @@ pub(super) fn policy(subject: &Subject<'_>) -> Policy {
 
     let mut labels = BTreeMap::new();
     for namespace in &subject.namespaces {
-        let own = BTreeMap::deserialize(&namespace["metadata"]["labels"]).unwrap_or_default();
-        labels.insert(name_of(namespace), own);
+        let namespace_labels =
+            BTreeMap::deserialize(&namespace["metadata"]["labels"]).unwrap_or_default();
+        labels.insert(name_of(namespace), namespace_labels);
     }
     policy.labels.insert(Kind::Namespace, labels);
     policy
@@ -47,14 +48,33 @@ pub(super) fn check_reserved(policy: &Policy, address: IpAddr, report: &mut Repo
 }
 
 /// Reports pool addresses that another load balancer's Services use, and pools that overlap another allocator's.
+/// `policy` has the new agents' address pools.
 pub(super) async fn check(
     subject: &Subject<'_>,
     policy: &Policy,
     report: &mut Report,
 ) -> Result<()> {
-    // After a takeover, only one allocator is left.
+    // If these agents are to replace the other load balancers, only one allocator will be left.
     let severity = if subject.takes_over() { Severity::Note } else { Severity::Error };
+    check_addresses_in_use(policy, severity, report);
 
+    // Without another load balancer, the other pools are leftovers from which nothing is allocated.
+    let overlap_severity = if report.has_other_balancer() { severity } else { Severity::Note };
+    for (source, other_policy) in other_pools(subject).await? {
+        for pool in policy.pools_overlapping(&other_policy) {
+            let message = format!(
+                "pool {pool} overlaps {source}, so two Services could get the same address"
+            );
+            let finding = Code::PoolInUse.condition(pool, message, REMEDY);
+            report.findings.push(finding.with_severity(overlap_severity));
+        }
+    }
+    Ok(())
+}
+
+/// Adds a finding for each address in the pools of `policy` that belongs to a Service which, according to the `report`,
+/// the agents would leave to others.
+fn check_addresses_in_use(policy: &Policy, severity: Severity, report: &mut Report) {
     for service in report.services.iter().filter(|service| service.action == ServiceAction::Leave) {
         for address in &service.addresses {
             let Some((pool, _)) = policy.pool_of(*address) else { continue };
@@ -66,38 +86,26 @@ pub(super) async fn check(
             report.findings.push(finding.with_severity(severity));
         }
     }
-
-    // The objects of a load balancer that was removed hand out nothing.
-    let severity = if report.has_other_balancer() { severity } else { Severity::Note };
-    for (source, other) in other_pools(subject).await? {
-        for pool in policy.pools_overlapping(&other) {
-            let message = format!(
-                "pool {pool} overlaps {source}, so two Services could get the same address"
-            );
-            let finding = Code::PoolInUse.condition(pool, message, REMEDY);
-            report.findings.push(finding.with_severity(severity));
-        }
-    }
-    Ok(())
 }
 
-/// The pools of MetalLB, Cilium, kube-vip-cloud-provider and other installations, each with its object.
+/// Reads the address pools of MetalLB, Cilium, kube-vip-cloud-provider and other kube-vip installations. Each comes
+/// with a description of the object that defines it.
 async fn other_pools(subject: &Subject<'_>) -> Result<Vec<(String, Policy)>> {
     let client = &subject.client;
     let mut pools = Vec::new();
 
     for pool in read(client, "/apis/metallb.io/v1beta1/ipaddresspools", Query::All).await? {
         let ranges = items(&pool["spec"]["addresses"]).map(|range| text(range).to_owned());
-        pools.push((format!("the IPAddressPool {}", name_of(&pool)), from_ranges(ranges)));
+        pools.push((format!("the IPAddressPool {}", name_of(&pool)), pool_from_ranges(ranges)));
     }
 
     for pool in cilium_pools(subject).await? {
         let ranges = items(&pool["spec"]["blocks"]).map(cilium_range);
         let source = format!("the CiliumLoadBalancerIPPool {}", name_of(&pool));
-        pools.push((source, from_ranges(ranges)));
+        pools.push((source, pool_from_ranges(ranges)));
     }
 
-    let own_config_map = subject.rules.pools.as_ref().map(ToString::to_string);
+    let own_config_map = subject.service_settings.pools.as_ref().map(ToString::to_string);
     for name in config_map_names(subject) {
         for map in read(client, "/api/v1/configmaps", Query::Name(name)).await? {
             if Some(name_of(&map)) != own_config_map {
@@ -142,7 +150,7 @@ fn cilium_range(block: &Value) -> String {
     format!("{start}-{}", block["stop"].as_str().unwrap_or(start))
 }
 
-fn from_ranges(ranges: impl Iterator<Item = String>) -> Policy {
+fn pool_from_ranges(ranges: impl Iterator<Item = String>) -> Policy {
     let ranges: Vec<_> = ranges.collect();
     Policy::from_config_map(&serde_json::json!({ "range-global": ranges.join(",") }))
 }

@@ -76,23 +76,19 @@ pub(super) enum ObjectAction {
 
 impl Report {
     /// Begins a report with the other load balancers, the class that Services need, and what cannot be checked.
-    pub(super) fn new(foresight: &Foresight, manager: &Manager) -> Self {
+    pub(super) fn new(prediction: &Foresight, manager: &Manager) -> Self {
         let mut report = Self::default();
-        for presence in &foresight.balancers {
+        for balancer in &prediction.balancers {
             report.balancers.push(Balancer {
-                name: presence.name.clone(),
-                state: presence.state,
-                evidence: presence.evidence.clone(),
+                name: balancer.name.clone(),
+                state: balancer.state,
+                evidence: balancer.evidence.clone(),
             });
         }
 
-        if let Some(rules) = &manager.services
-            && (foresight.needs_class || !rules.class.serves(None))
-        {
-            report.required_class = Some(rules.class.name.clone());
-        }
-
-        if foresight.is_class_taken
+        report.required_class = required_class(prediction, manager);
+        // If another load balancer also takes that class, report the conflict instead of recommending the class.
+        if prediction.is_class_taken
             && let Some(class) = report.required_class.take()
         {
             report.findings.push(Code::OtherLoadBalancer.condition(
@@ -139,7 +135,7 @@ impl Report {
     fn render_balancers(&self, out: &mut String, style: Style) {
         let mut table = Table::new(&["OTHER BALANCER", "STATE", "EVIDENCE"]);
         for Balancer { name, state, evidence } in &self.balancers {
-            table.row([Cell::plain(name), word(state), Cell::plain(evidence)]);
+            table.row([Cell::plain(name), enum_cell(state), Cell::plain(evidence)]);
         }
         table.print(out, style);
         if self.balancers.is_empty() {
@@ -155,7 +151,7 @@ impl Report {
             table.row([
                 Cell::plain(name),
                 Cell::plain(addresses),
-                word(action),
+                enum_cell(action),
                 Cell::plain(reason),
             ]);
         }
@@ -169,10 +165,22 @@ impl Report {
     fn render_objects(&self, out: &mut String, style: Style) {
         let mut table = Table::new(&["OBJECT", "NAME", "ACTION"]);
         for Object { kind, name, action } in &self.objects {
-            table.row([Cell::plain(kind), Cell::plain(name), word(action)]);
+            table.row([Cell::plain(kind), Cell::plain(name), enum_cell(action)]);
         }
         table.print(out, style);
     }
+}
+
+/// The `loadBalancerClass` that a new Service needs for these agents to serve it; `None` if it needs no class.
+fn required_class(prediction: &Foresight, manager: &Manager) -> Option<String> {
+    let class = &manager.services.as_ref()?.class;
+    let other_balancer_takes_classless = prediction.needs_class;
+    let serves_classless = class.serves(None);
+
+    if serves_classless && !other_balancer_takes_classless {
+        return None;
+    }
+    Some(class.name.clone())
 }
 
 /// What only an agent can find out, given the other load `balancers` and the agents' peer `port`.
@@ -215,6 +223,6 @@ pub(super) fn join(addresses: &[IpAddr]) -> String {
 }
 
 /// An enum's name in the JSON.
-fn word(value: &impl Serialize) -> Cell {
+fn enum_cell(value: &impl Serialize) -> Cell {
     Cell::plain(serde_json::json!(value).as_str().unwrap_or_default())
 }

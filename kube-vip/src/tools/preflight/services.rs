@@ -16,11 +16,12 @@ use super::{Subject, name_of};
 use crate::settings::Takeover;
 use crate::sources::kubernetes::balancers::{self, Foresight};
 use crate::sources::kubernetes::{Admitted, preview_admission};
-use crate::status::Code;
+use crate::status::{Code, Condition};
 use crate::tools::doctor::migration::blocking_policy;
 use crate::tools::doctor::network_policies::NetworkPolicies;
 
-/// Adds each Service to the report with what the agents would do to it, and the findings about that.
+/// Adds each Service to the report, with whether the agents would serve, refuse or leave it. Also reports Services
+/// whose address would change, pools that contain reserved addresses, and NetworkPolicies that would block clients.
 pub(super) async fn check(
     subject: &Subject<'_>,
     prediction: &Foresight,
@@ -28,29 +29,29 @@ pub(super) async fn check(
     report: &mut Report,
 ) -> Result<()> {
     let Subject { server, proposal, nodes, .. } = subject;
+    let own_names = own_services(subject, prediction);
+
+    // Find out which Services the agents would refuse, and which addresses belong to nodes or the control plane.
     let admitted =
         preview_admission(server, &proposal.manager, nodes, &prediction.services, policy).await;
 
-    let own_names = own_services(subject, prediction);
-
-    // With MetalLB's objects, addresses stay where its rules have put them.
-    let allocation = if subject.rules.metallb.is_some() {
+    // Simulate the address allocator. If the agents use MetalLB's pools, all Services keep their addresses instead.
+    let allocation = if subject.service_settings.metallb.is_some() {
         Preview::default()
     } else {
         preview(&subject.services, &own_names, policy, &admitted.reserved)
     };
 
     for (name, service) in survey::services(&subject.services).iter() {
-        let old_addresses: Vec<_> = service.ingress.iter().filter_map(Ingress::address).collect();
         let (action, reason) = match reason_to_leave(subject, prediction, name) {
             Some(reason) => (ServiceAction::Leave, reason),
-            None => outcome(name, service, &admitted, &allocation),
+            None => serve_or_refuse(name, service, &admitted, &allocation),
         };
 
         if let Some(new_addresses) = allocation.addresses.get(name)
             && own_names.contains(name)
         {
-            warn_of_renumbering(name, &old_addresses, new_addresses, report);
+            report.findings.extend(address_change(name, service, new_addresses));
         }
 
         let addresses = balancers::claimed_addresses(service).into_iter().collect();
@@ -81,44 +82,49 @@ fn reason_to_leave(subject: &Subject<'_>, prediction: &Foresight, name: &Name) -
     };
 
     if let Some(condition) = balancers::condition(service) {
-        // Another load balancer has the Service. Drop the remedy, which follows the semicolon in the text.
+        // Another load balancer serves this Service. The condition's text has the form "cause; remedy".
         let cause = condition.text.split(';').next()?;
         if subject.proposal.options.takeover == Takeover::Requested {
             return Some(format!("{cause}, and is taken over once that is removed"));
         }
         return Some(cause.to_owned());
     }
+
     if service.annotations.is_on("ignore") {
         return Some("it has the annotation kube-vip.io/ignore".to_owned());
     }
-    if !subject.rules.class.serves(service.class.as_deref()) {
+    if !subject.service_settings.class.serves(service.class.as_deref()) {
         return Some(match &service.class {
             Some(class) => format!("it has the class {class}"),
             None => "it has no class".to_owned(),
         });
     }
-    if subject.rules.metallb.is_some() && prediction.has_metallb && !service.has_own_addresses() {
+
+    let runs_beside_metallb = subject.service_settings.metallb.is_some() && prediction.has_metallb;
+    let has_kube_vip_address_annotation = service.has_own_addresses();
+    if runs_beside_metallb && !has_kube_vip_address_annotation {
         return Some("it is left to MetalLB until its speakers are removed".to_owned());
     }
     None
 }
 
-/// Whether the agents would serve or refuse one of their Services, with its address or the reason.
-fn outcome(
+/// Decides whether the agents would serve or refuse a Service that is theirs, and says at which address or why not.
+/// `admitted` has the Services that fail validation, and `allocation` the simulated allocation from the pools.
+fn serve_or_refuse(
     name: &Name,
     service: &Service,
     admitted: &Admitted,
     allocation: &Preview,
 ) -> (ServiceAction, String) {
-    let names_address = service.has_own_addresses() || service.address.is_some();
-    if !names_address && let Some(addresses) = allocation.addresses.get(name) {
+    let requests_address = service.has_own_addresses() || service.address.is_some();
+    if !requests_address && let Some(addresses) = allocation.addresses.get(name) {
         return (ServiceAction::Serve, format!("at {}", join(addresses)));
     }
 
     if let Some(refusal) = admitted.refusals.get(name) {
         return (ServiceAction::Refuse, refusal.clone());
     }
-    if names_address {
+    if requests_address {
         return (ServiceAction::Serve, "at the address that it names".to_owned());
     }
     if !service.ingress.is_empty() {
@@ -131,19 +137,21 @@ fn outcome(
     }
 }
 
-/// Reports a Service that would lose one of its addresses, unless the new ones are not known yet.
-fn warn_of_renumbering(name: &Name, old: &[IpAddr], new: &[IpAddr], report: &mut Report) {
+/// The finding for a Service that would lose one of its addresses if it got the `new` ones. `None` if those are not
+/// known yet.
+fn address_change(name: &Name, service: &Service, new: &[IpAddr]) -> Option<Condition> {
+    let old: Vec<_> = service.ingress.iter().filter_map(Ingress::address).collect();
     let is_new_unknown = new.is_empty() || new.iter().any(IpAddr::is_unspecified);
     let keeps_all = old.iter().all(|address| new.contains(address));
     if is_new_unknown || keeps_all {
-        return;
+        return None;
     }
 
-    report.findings.push(Code::WouldDiffer.condition(
+    Some(Code::WouldDiffer.condition(
         name,
-        format!("{name} would move from {} to {}", join(old), join(new)),
+        format!("{name} would move from {} to {}", join(&old), join(new)),
         "update its DNS records, or set its annotation kube-vip.io/loadbalancerIPs",
-    ));
+    ))
 }
 
 /// Reports the NetworkPolicies that would block clients once the Pods see their addresses.
@@ -156,7 +164,8 @@ async fn check_network_policies(
     own_names: &BTreeSet<Name>,
     report: &mut Report,
 ) -> Result<()> {
-    let policies = NetworkPolicies::read(&subject.client, "")
+    let all_namespaces = "";
+    let policies = NetworkPolicies::read(&subject.client, all_namespaces)
         .await
         .context("failed to list NetworkPolicies")?;
 
@@ -192,7 +201,7 @@ fn would_expose_client_addresses(subject: &Subject<'_>, object: &Value, service:
     let is_ignored = boolean(text(&object["metadata"]["annotations"]["kube-vip.io/ignore"]));
     let announces_only = service.annotations.get("announce-only").and_then(boolean);
 
-    subject.rules.class.serves(service.class.as_deref())
+    subject.service_settings.class.serves(service.class.as_deref())
         && is_ignored != Some(true)
-        && !announces_only.unwrap_or(subject.rules.announce_only)
+        && !announces_only.unwrap_or(subject.service_settings.announce_only)
 }

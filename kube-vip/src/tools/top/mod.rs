@@ -123,19 +123,31 @@ impl Sample {
         }
     }
 
-    /// The rates since `earlier`, highest first. New and restarted counters give 0.
+    /// Computes the rates since the `earlier` sample for the tables of VIPs, Services and backends, each sorted with
+    /// the busiest row first. New and restarted counters give 0.
     pub(crate) fn rates(&self, earlier: &Self) -> [Vec<Rate>; 3] {
         let millis = (self.time.duration_since(earlier.time).as_millis() as u64).max(1);
-        std::array::from_fn(|index| {
-            let mut rates = Vec::new();
-            for (name, now) in &self.tables[index] {
-                let old = earlier.tables[index].get(name).unwrap_or(now);
-                rates.push(Rate::between(name, old, now, millis));
-            }
-            rates.sort_by_key(|rate| std::cmp::Reverse(rate.packets_per_second));
-            rates
+        std::array::from_fn(|table| {
+            table_rates(&earlier.tables[table], &self.tables[table], millis)
         })
     }
+}
+
+/// The rates of one table's rows, which were read `millis` apart, with the busiest first.
+fn table_rates(
+    old_rows: &BTreeMap<String, Counters>,
+    new_rows: &BTreeMap<String, Counters>,
+    millis: u64,
+) -> Vec<Rate> {
+    let mut rates = Vec::new();
+    for (name, new) in new_rows {
+        // A row that has just appeared is compared with itself, which gives rates of 0.
+        let old = old_rows.get(name).unwrap_or(new);
+        rates.push(Rate::between(name, old, new, millis));
+    }
+
+    rates.sort_by_key(|rate| std::cmp::Reverse(rate.packets_per_second));
+    rates
 }
 
 /// The problem to show above the tables: that packets are not counted, or else the first of `conditions` and how many
@@ -163,7 +175,8 @@ impl Counters {
 
     /// A frontend's row: its traffic counters, and how many of its backends are ready.
     fn of_frontend(frontend: &FrontendStatus, status: &Status) -> Self {
-        // A port that is left to the node's service proxy lists that as a backend with the frontend's own address.
+        // If a Service's port is left to kube-proxy, the status lists kube-proxy as a backend with the frontend's own
+        // address. That entry is not counted.
         let has_services = !status.services.is_empty();
         let servers = frontend.backends.iter().filter(|backend| {
             let is_service_proxy = has_services
@@ -194,29 +207,24 @@ impl Counters {
 }
 
 impl Rate {
-    /// The rates of counters that were read `millis` apart.
-    fn between(name: &str, old: &Counters, now: &Counters, millis: u64) -> Self {
-        let mut handshakes_per_second = BTreeMap::new();
-        if let Some(handshakes) = now.handshakes {
-            let old_outcomes = old.handshakes.unwrap_or_default().outcomes();
-            for ((outcome, now), (_, old)) in handshakes.outcomes().into_iter().zip(old_outcomes) {
-                handshakes_per_second.insert(outcome, per_second_rounded_up(old, now, millis));
+    /// Computes the row `name` from two readings of its counters that are `millis` apart.
+    fn between(name: &str, old: &Counters, new: &Counters, millis: u64) -> Self {
+        let handshakes_per_second = match new.handshakes {
+            Some(new_handshakes) => {
+                let old_handshakes = old.handshakes.unwrap_or_default();
+                outcome_rates(&old_handshakes.outcomes(), &new_handshakes.outcomes(), millis)
             }
-        }
-
-        let mut requests_per_second = BTreeMap::new();
-        for ((outcome, now), (_, old)) in now.requests.iter().zip(&old.requests) {
-            requests_per_second.insert(*outcome, per_second_rounded_up(*old, *now, millis));
-        }
+            None => BTreeMap::new(),
+        };
 
         Self {
             name: printable(name).into_owned(),
-            detail: printable(&now.detail).into_owned(),
-            packets_per_second: now.packets.saturating_sub(old.packets) * 1000 / millis,
-            bits_per_second: now.bytes.saturating_sub(old.bytes) * 8 * 1000 / millis,
+            detail: printable(&new.detail).into_owned(),
+            packets_per_second: new.packets.saturating_sub(old.packets) * 1000 / millis,
+            bits_per_second: new.bytes.saturating_sub(old.bytes) * 8 * 1000 / millis,
             handshakes_per_second,
-            requests_per_second,
-            server: now.server,
+            requests_per_second: outcome_rates(&old.requests, &new.requests, millis),
+            server: new.server,
         }
     }
 
@@ -250,8 +258,19 @@ impl Rate {
     }
 }
 
-fn per_second_rounded_up(old: u64, now: u64, millis: u64) -> u64 {
-    (now.saturating_sub(old) * 1000).div_ceil(millis)
+/// The rate per second of each outcome, rounded up. `old` and `new` are totals that were read `millis` apart, and list
+/// the same outcomes in the same order.
+fn outcome_rates(
+    old: &[(&'static str, u64)],
+    new: &[(&'static str, u64)],
+    millis: u64,
+) -> BTreeMap<&'static str, u64> {
+    let mut rates = BTreeMap::new();
+    for ((outcome, new_total), (_, old_total)) in new.iter().zip(old) {
+        let increase = new_total.saturating_sub(*old_total);
+        rates.insert(*outcome, (increase * 1000).div_ceil(millis));
+    }
+    rates
 }
 
 /// Formats a number with an SI prefix, such as `1.5M`.

@@ -1,6 +1,7 @@
 //! The interactive screen of `kube-vip top`.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
@@ -21,18 +22,23 @@ const MAX_PROBLEM_LINES: usize = 5;
 /// A table's borders and header.
 const FRAME_LINES: u16 = 3;
 
-/// New rates, which are empty if the agent did not answer, and the most severe problem.
-pub(crate) type Update = ([Vec<Rate>; 3], Option<String>);
+/// New content for the screen.
+pub(crate) struct Update {
+    /// The rates of the VIPs, Services and backends; empty if the agent did not answer.
+    pub(crate) tables: [Vec<Rate>; 3],
+    /// The most severe problem.
+    pub(crate) problem: Option<String>,
+}
 
 #[derive(Default)]
 struct Screen {
     tables: [Vec<Rate>; 3],
     problem: Option<String>,
     /// The table that scrolls.
-    focus: usize,
-    offset: usize,
+    focused_table: usize,
+    scroll_offset: usize,
     filter: String,
-    is_typing: bool,
+    is_editing_filter: bool,
 }
 
 /// Shows updates until the user quits.
@@ -51,7 +57,7 @@ fn event_loop(
 ) -> io::Result<()> {
     let mut screen = Screen::default();
     loop {
-        if let Some((tables, problem)) = updates.try_iter().last() {
+        if let Some(Update { tables, problem }) = updates.try_iter().last() {
             screen.tables = tables;
             screen.problem = problem;
         }
@@ -59,11 +65,9 @@ fn event_loop(
 
         if event::poll(INPUT_TIMEOUT)?
             && let Event::Key(key) = event::read()?
+            && screen.handle_key(key).is_break()
         {
-            let keeps_running = screen.press(key);
-            if !keeps_running {
-                return Ok(());
-            }
+            return Ok(());
         }
     }
 }
@@ -75,68 +79,65 @@ impl Screen {
             .filter(|rate| rate.name.contains(&self.filter) || rate.detail.contains(&self.filter))
     }
 
-    /// Handles a key. Returns false to quit.
-    fn press(&mut self, key: KeyEvent) -> bool {
+    /// Applies a key press: edits the filter, moves the focus to the next table, or scrolls. Returns `Break` to quit.
+    fn handle_key(&mut self, key: KeyEvent) -> ControlFlow<()> {
         match key.code {
-            KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
-            KeyCode::Char(letter) if self.is_typing => self.filter.push(letter),
+            KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => {
+                return ControlFlow::Break(());
+            }
+            KeyCode::Char(letter) if self.is_editing_filter => self.filter.push(letter),
             KeyCode::Backspace => {
                 self.filter.pop();
             }
-            KeyCode::Char('q') => return false,
-            KeyCode::Char('/') => self.is_typing = true,
-            KeyCode::Enter => self.is_typing = false,
+            KeyCode::Char('q') => return ControlFlow::Break(()),
+            KeyCode::Char('/') => self.is_editing_filter = true,
+            KeyCode::Enter => self.is_editing_filter = false,
             KeyCode::Esc => {
                 self.filter.clear();
-                self.is_typing = false;
+                self.is_editing_filter = false;
             }
             KeyCode::Tab => {
-                self.focus = (self.focus + 1) % self.tables.len();
-                self.offset = 0;
+                self.focused_table = (self.focused_table + 1) % self.tables.len();
+                self.scroll_offset = 0;
             }
-            KeyCode::Down => self.offset += 1,
-            KeyCode::PageDown => self.offset += PAGE_ROWS,
-            KeyCode::Up => self.offset = self.offset.saturating_sub(1),
-            KeyCode::PageUp => self.offset = self.offset.saturating_sub(PAGE_ROWS),
+            KeyCode::Down => self.scroll_offset += 1,
+            KeyCode::PageDown => self.scroll_offset += PAGE_ROWS,
+            KeyCode::Up => self.scroll_offset = self.scroll_offset.saturating_sub(1),
+            KeyCode::PageUp => self.scroll_offset = self.scroll_offset.saturating_sub(PAGE_ROWS),
             _ => {}
         }
 
-        self.offset = self.offset.min(self.rows(self.focus).count().saturating_sub(1));
-        true
+        let last_row = self.rows(self.focused_table).count().saturating_sub(1);
+        self.scroll_offset = self.scroll_offset.min(last_row);
+        ControlFlow::Continue(())
     }
 
     /// Draws the whole screen: the title, the current problem, the three tables and a line of key hints.
     fn draw(&self, frame: &mut Frame<'_>, title: &str) {
-        let text = self.problem.as_deref().unwrap_or_default();
-        let problem_lines = wrapped_height(text, frame.area().width);
-        let [heading, problem, tables @ .., help] = Layout::vertical([
-            Length(1),
-            Length(problem_lines),
-            Fill(1),
-            Fill(1),
-            Fill(1),
-            Length(1),
-        ])
-        .areas::<6>(frame.area());
+        let problem = self.problem.as_deref().unwrap_or_default();
+        let problem_lines = wrapped_height(problem, frame.area().width);
+        let heights = [Length(1), Length(problem_lines), Fill(1), Fill(1), Fill(1), Length(1)];
+        let [title_area, problem_area, table_areas @ .., help_area] =
+            Layout::vertical(heights).areas::<6>(frame.area());
 
-        frame.render_widget(title.bold(), heading);
-        frame.render_widget(Paragraph::new(text).red().wrap(Wrap { trim: true }), problem);
-        for (index, area) in tables.into_iter().enumerate() {
+        frame.render_widget(title.bold(), title_area);
+        frame.render_widget(Paragraph::new(problem).red().wrap(Wrap { trim: true }), problem_area);
+        for (index, area) in table_areas.into_iter().enumerate() {
             self.draw_table(frame, index, area);
         }
 
-        let cursor = if self.is_typing { "_" } else { "" };
+        let cursor = if self.is_editing_filter { "_" } else { "" };
         frame.render_widget(
             format!("q quit   Tab next table   ↑↓ scroll   / filter {}{cursor}", self.filter),
-            help,
+            help_area,
         );
     }
 
     /// Draws the table at `index` into `area`. Only the focused table is scrolled, and the footer counts the rows that
     /// do not fit.
     fn draw_table(&self, frame: &mut Frame<'_>, index: usize, area: Rect) {
-        let has_focus = index == self.focus;
-        let first_row = if has_focus { self.offset } else { 0 };
+        let has_focus = index == self.focused_table;
+        let first_row = if has_focus { self.scroll_offset } else { 0 };
         let visible_rows = usize::from(area.height.saturating_sub(FRAME_LINES));
         let rows =
             self.rows(index).skip(first_row).take(visible_rows).map(|rate| row(rate.cells()));
@@ -145,6 +146,7 @@ impl Screen {
         let footer = if rows_below == 0 { String::new() } else { format!(" {rows_below} more ") };
         let border = if has_focus { Style::new().cyan() } else { Style::new().dim() };
 
+        // The last column shows the outcomes of handshakes or requests, and is hidden in a table that has none.
         let [.., outcomes_heading] = COLUMNS[index];
         let outcomes_width = if outcomes_heading.is_empty() { Length(0) } else { Fill(4) };
         let table = Table::new(rows, [Fill(5), Fill(3), Length(10), Length(8), outcomes_width])
