@@ -13,7 +13,8 @@ pub fn tag(instance: &str) -> u32 {
     hash.max(1)
 }
 
-/// Sanitises the instance name for use in file and map names.
+/// Sanitises the instance name for use in file and map names: lowercase, at most 32 characters, and with a dash for
+/// anything but ASCII letters and digits.
 pub fn file_name(instance: &str) -> String {
     instance
         .to_lowercase()

@@ -61,19 +61,19 @@ impl NodeRule {
 
 #[doc(hidden)]
 impl Config {
-    /// See [`AddressRule::routes`].
+    /// The routes that an address's rule prescribes for this node. `None` if no rule does, so that the address is
+    /// announced in the default way.
     pub fn routes_of(&self, address: &IpAddr) -> Option<&[Route]> {
         self.features.rules.get(address)?.routes.as_deref()
     }
 
-    /// Whether this node is eligible for an address.
+    /// Whether this node may own an address. It may, unless the address has a node rule that this node's labels fail.
     pub fn may_own(&self, address: &IpAddr) -> bool {
-        let Some(rule) = self.features.rules.get(address).and_then(|rule| rule.nodes.as_ref())
-        else {
-            return true;
-        };
+        let Some(address_rule) = self.features.rules.get(address) else { return true };
+        let Some(node_rule) = &address_rule.nodes else { return true };
+
         let labels = self.features.node_labels.get(&self.local_peer.id);
-        rule.score(labels).is_some()
+        node_rule.score(labels).is_some()
     }
 
     /// Whether this agent announces routes, and never answers on a link.
@@ -83,8 +83,8 @@ impl Config {
 
     /// Whether the VIPs must stay on this host while the agent restarts.
     ///
-    /// With BGP graceful restart, routers go on sending traffic here meanwhile. This applies only if all VIPs are routed:
-    /// one that is announced by ARP or NDP must not outlast its agent, because another host takes it over.
+    /// With BGP graceful restart, routers go on sending traffic here meanwhile. This applies only if all VIPs are
+    /// routed: one that is announced by ARP or NDP must not outlast its agent, because another host takes it over.
     pub fn awaits_restart(&self) -> bool {
         self.routing.as_ref().is_some_and(Routing::restarts_gracefully)
             && self.vips.records().all(super::Vip::is_routed)

@@ -56,17 +56,18 @@ impl LoadBalancer {
         self.forwarding == Forwarding::Bypass && !self.bind_to_vip
     }
 
-    /// The endpoints of a Service port that can serve traffic: the ready and the terminating ones.
+    /// The backends of a Service port that can serve traffic: the ready and the terminating ones.
     ///
-    /// A weight above 0 marks a backend that gets new connections. A terminating one has weight 0 while others are
-    /// ready, but still counts. If all backends of an IP family have weight 0, none of them is serving, and they are
-    /// left out.
+    /// Those are all backends of each IP family in which some backend has a weight above 0. The test is per family,
+    /// because a terminating backend has weight 0 while others are ready, although it still serves its connections.
     pub fn serving_endpoints(&self) -> impl Iterator<Item = &Backend> {
-        let mut weighted = self.backends.iter().filter(|backend| backend.weight > 0);
-        let serves_ipv4 = weighted.clone().any(|backend| backend.address.is_ipv4());
-        let serves_ipv6 = weighted.any(|backend| backend.address.is_ipv6());
-        self.backends.iter().filter(move |backend| {
-            if backend.address.is_ipv4() { serves_ipv4 } else { serves_ipv6 }
+        let with_weight = || self.backends.iter().filter(|backend| backend.weight > 0);
+        let serves_ipv4 = with_weight().any(|backend| backend.address.is_ipv4());
+        let serves_ipv6 = with_weight().any(|backend| backend.address.is_ipv6());
+
+        self.backends.iter().filter(move |backend| match backend.address {
+            IpAddr::V4(_) => serves_ipv4,
+            IpAddr::V6(_) => serves_ipv6,
         })
     }
 
@@ -92,10 +93,12 @@ impl LoadBalancer {
         }
     }
 
-    /// The VIPs in `all` that serve this port.
-    pub fn on<'a>(&'a self, all: &'a Vips) -> impl Iterator<Item = &'a IpAddr> {
-        let all = self.vips.is_none().then(|| all.addresses());
-        self.vips.iter().flatten().chain(all.into_iter().flatten())
+    /// The VIPs that serve this port: those that the load balancer lists, or `all_vips` if it has no list.
+    pub fn on<'a>(&'a self, all_vips: &'a Vips) -> impl Iterator<Item = &'a IpAddr> {
+        // At most one of the two iterators yields anything. Chaining them gives both cases the same type.
+        let listed = self.vips.iter().flatten();
+        let fallback = self.vips.is_none().then(|| all_vips.addresses());
+        listed.chain(fallback.into_iter().flatten())
     }
 }
 
@@ -196,6 +199,7 @@ pub struct HttpBackend {
 }
 
 impl HttpBackend {
+    /// The backend's URL; `tcp://ADDRESS:PORT` in TCP mode, where it has no authority.
     pub fn url(&self) -> String {
         if self.authority.is_empty() {
             return format!("tcp://{}", self.address);
@@ -204,9 +208,10 @@ impl HttpBackend {
         format!("{scheme}://{}{}", self.authority, self.prefix)
     }
 
-    /// Name or address without the port.
+    /// The DNS name or IP address in the backend's URL, without the port and without the brackets of an IPv6 address.
     pub fn host(&self) -> &str {
         let host = match self.authority.rsplit_once(':') {
+            // In `[fd00::1]`, the last colon is a part of the address, and no port follows.
             Some((host, port)) if !port.contains(']') => host,
             _ => &self.authority,
         };

@@ -6,119 +6,154 @@ use std::time::Duration;
 
 use super::limits::{RequiredEntries, capacity_for};
 use super::rules::{self, DistinctPeers};
-use super::{Config, ConfigError, LoadBalancer, Problem};
+use super::{Backend, Config, ConfigError, LoadBalancer, Problem};
 
 impl Config {
-    /// Validates the configuration like a file, adds the same notices, and raises the limits to fit its load
-    /// balancers. `source` names its origin in messages.
+    /// Validates a configuration that was built in code, by the rules for a configuration file. Also adds warnings
+    /// about suspicious backend lists, and raises the eBPF map limits to fit the load balancers.
     ///
     /// # Errors
-    /// Lists every invalid value under its file key.
+    /// Lists every invalid value under the key that it would have in a file. `source` names the configuration's origin.
     pub fn checked(mut self, source: &str) -> Result<Self, ConfigError> {
         let vips: Vec<IpAddr> = self.vips.addresses().copied().collect();
-        let mut found = Problems::default();
+        let mut validator = Validator::default();
+        validator.check_vips(&vips);
+        validator.check_peers(&self, &vips);
 
-        for vip in &vips {
-            found.add("vip", unicast(*vip).or_else(|| rules::vip(*vip)));
-        }
-        found.add("vip", rules::vip_count(vips.len()));
-
-        found.check_peers(&self, &vips);
         for (index, balancer) in self.load_balancers.iter().enumerate() {
             let path = format!("loadBalancers[{index}]");
-            found.check_balancer(&path, balancer, &vips);
-            let notices = rules::backend_notices(balancer, &vips);
-            self.notices.extend(notices.iter().map(|notice| format!("{path}.backends: {notice}")));
+            validator.check_balancer(&path, balancer, &vips);
+            for notice in rules::backend_notices(balancer, &vips) {
+                self.notices.push(format!("{path}.backends: {notice}"));
+            }
         }
 
-        if let Some(path) = &self.cgroup_root {
-            found.add("cgroupRoot", rules::cgroup_root(&path.to_string_lossy()));
+        if let Some(directory) = &self.cgroup_root {
+            validator.record("cgroupRoot", rules::cgroup_root(&directory.to_string_lossy()));
         }
-        found.add(
-            "announceInterval",
-            duration_error(self.announce_interval, &rules::ANNOUNCE_INTERVALS),
-        );
+        let interval_error = duration_error(self.announce_interval, &rules::ANNOUNCE_INTERVALS);
+        validator.record("announceInterval", interval_error);
 
-        let Problems(problems) = found;
-        if !problems.is_empty() {
-            return Err(ConfigError::new(source, problems));
+        if !validator.problems.is_empty() {
+            return Err(ConfigError::new(source, validator.problems));
         }
 
-        let host_addresses = self.peers().map(|peer| peer.addresses.len()).sum();
-        let needs = RequiredEntries::of(vips.len(), host_addresses, &self.load_balancers);
-        self.limits.frontends = self.limits.frontends.max(capacity_for(needs.frontends));
-        self.limits.backends = self.limits.backends.max(capacity_for(needs.backends));
+        self.raise_limits_to_fit_balancers();
         Ok(self)
+    }
+
+    /// Raises the capacities of the eBPF maps for frontends and backends, if the load balancers need more.
+    fn raise_limits_to_fit_balancers(&mut self) {
+        let host_addresses = self.peers().map(|peer| peer.addresses.len()).sum();
+        let required = RequiredEntries::of(self.vips.len(), host_addresses, &self.load_balancers);
+        self.limits.frontends = self.limits.frontends.max(capacity_for(required.frontends));
+        self.limits.backends = self.limits.backends.max(capacity_for(required.backends));
     }
 }
 
+/// Collects the validation errors of a configuration.
 #[derive(Default)]
-struct Problems(Vec<Problem>);
+struct Validator {
+    problems: Vec<Problem>,
+}
 
-impl Problems {
-    /// Records `refusal`, the error message of a failed validation, under the key `path`. Does nothing for `None`.
-    fn add(&mut self, path: &str, refusal: Option<String>) {
-        if let Some(message) = refusal {
-            self.0.push(Problem { origin: None, line: None, path: path.to_owned(), message });
+impl Validator {
+    /// Records a validation `error` under the key `path`. Does nothing for `None`.
+    fn record(&mut self, path: &str, error: Option<String>) {
+        if let Some(message) = error {
+            self.problems.push(Problem {
+                origin: None,
+                line: None,
+                path: path.to_owned(),
+                message,
+            });
         }
     }
 
-    fn add_under(&mut self, path: &str, key: &str, refusal: Option<String>) {
-        self.add(&format!("{path}.{key}"), refusal);
+    fn record_under(&mut self, path: &str, key: &str, error: Option<String>) {
+        self.record(&format!("{path}.{key}"), error);
+    }
+
+    /// Validates that each address can be a VIP, and that there are not too many.
+    fn check_vips(&mut self, vips: &[IpAddr]) {
+        for vip in vips {
+            self.record("vip", unicast_error(*vip).or_else(|| rules::vip(*vip)));
+        }
+        self.record("vip", rules::vip_count(vips.len()));
     }
 
     /// Validates each peer's id, port and addresses, and that no two peers share an id or address.
     fn check_peers(&mut self, config: &Config, vips: &[IpAddr]) {
-        let mut distinct = DistinctPeers::default();
+        let mut distinct_peers = DistinctPeers::default();
         for (index, peer) in config.peers().enumerate() {
             // `peers` yields the local peer first.
             let path = match index {
                 0 => "localPeer".to_owned(),
                 _ => format!("remotePeers[{}]", index - 1),
             };
-            self.add_under(&path, "id", rules::peer_id(&peer.id));
-            self.add_under(&path, "port", port(peer.port));
+            self.record_under(&path, "id", rules::peer_id(&peer.id));
+            self.record_under(&path, "port", port_error(peer.port));
+            self.check_peer_addresses(&path, &peer.addresses, vips, config.single_node);
 
-            if peer.addresses.is_empty() && !config.single_node {
-                let message = "missing; the host needs an IP address of its own";
-                self.add_under(&path, "address", Some(message.to_owned()));
+            if let Some((key, duplicate_error)) = distinct_peers.add(peer, &path) {
+                self.record_under(&path, key, Some(duplicate_error));
             }
-            for (index, address) in peer.addresses.iter().enumerate() {
-                let earlier = &peer.addresses[..index];
-                let refusal = rules::peer_address(*address, earlier, vips, config.single_node);
-                self.add_under(&path, "address", unicast(*address).or(refusal));
-            }
+        }
+    }
 
-            if let Some((key, refusal)) = distinct.add(peer, &path) {
-                self.add_under(&path, key, Some(refusal));
-            }
+    /// Validates the addresses of the peer at the key `path`. Only a host without other peers may have none.
+    fn check_peer_addresses(
+        &mut self,
+        path: &str,
+        addresses: &[IpAddr],
+        vips: &[IpAddr],
+        is_single_node: bool,
+    ) {
+        if addresses.is_empty() && !is_single_node {
+            let message = "missing; the host needs an IP address of its own";
+            self.record_under(path, "address", Some(message.to_owned()));
+        }
+
+        for (index, address) in addresses.iter().enumerate() {
+            let earlier_addresses = &addresses[..index];
+            let error = rules::peer_address(*address, earlier_addresses, vips, is_single_node);
+            self.record_under(path, "address", unicast_error(*address).or(error));
         }
     }
 
     /// Validates a load balancer's port, backends and health check period. `path` is its key path in messages.
     fn check_balancer(&mut self, path: &str, balancer: &LoadBalancer, vips: &[IpAddr]) {
-        self.add_under(path, "port", port(balancer.port));
+        self.record_under(path, "port", port_error(balancer.port));
 
-        self.add_under(path, "backends", rules::backend_count(balancer));
+        self.record_under(path, "backends", rules::backend_count(balancer));
         for backend in balancer.backends.iter() {
-            let address = backend.address;
-            let refusal =
-                rules::backend_address(address, vips).map(|why| format!("{address} {why}"));
-            self.add_under(path, "backends", unicast(address).or(refusal).or(port(backend.port)));
+            self.record_under(path, "backends", backend_error(backend, vips));
         }
 
         if let Some(check) = &balancer.health_check {
-            let refusal = duration_error(check.period, &rules::CHECK_PERIODS);
-            self.add_under(path, "healthCheck.period", refusal);
+            let error = duration_error(check.period, &rules::CHECK_PERIODS);
+            self.record_under(path, "healthCheck.period", error);
         }
     }
 }
 
-fn unicast(address: IpAddr) -> Option<String> {
+/// The first validation error in a backend's address or port.
+fn backend_error(backend: &Backend, vips: &[IpAddr]) -> Option<String> {
+    let address = backend.address;
+    if let Some(error) = unicast_error(address) {
+        return Some(error);
+    }
+    if let Some(reason) = rules::backend_address(address, vips) {
+        return Some(format!("{address} {reason}"));
+    }
+    port_error(backend.port)
+}
+
+fn unicast_error(address: IpAddr) -> Option<String> {
     rules::unicast(address, &address.to_string())
 }
 
-fn port(port: u16) -> Option<String> {
+fn port_error(port: u16) -> Option<String> {
     (port == 0).then(|| "0 is invalid: expected a port from 1 to 65535".to_owned())
 }
 

@@ -76,12 +76,13 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// The expression that matches exactly these bytes.
+    /// The regular expression that matches exactly these bytes. Those that are not printable ASCII become `\xNN`.
     pub fn escape(bytes: &[u8]) -> String {
         let mut escaped = String::new();
-        for byte in bytes {
-            if let plain @ ' '..='~' = char::from(*byte) {
-                escaped += &regex::escape(&plain.to_string());
+        for &byte in bytes {
+            let is_printable = byte == b' ' || byte.is_ascii_graphic();
+            if is_printable {
+                escaped += &regex::escape(&char::from(byte).to_string());
             } else {
                 let _ = write!(escaped, r"\x{byte:02x}");
             }
@@ -92,9 +93,14 @@ impl Pattern {
     /// Compiles the expression for matching bytes. The error is the last line of the regex crate's message, which has
     /// the reason without the quoted pattern.
     pub fn compile(&self) -> Result<Regex, String> {
-        let compiled = RegexBuilder::new(&self.regex).unicode(false).size_limit(1 << 20).build();
+        const MAX_COMPILED_BYTES: usize = 1 << 20;
+
+        let compiled =
+            RegexBuilder::new(&self.regex).unicode(false).size_limit(MAX_COMPILED_BYTES).build();
         compiled.map_err(|error| {
-            error.to_string().lines().last().unwrap_or_default().replace("error: ", "")
+            let message = error.to_string();
+            let last_line = message.lines().last().unwrap_or_default();
+            last_line.replace("error: ", "")
         })
     }
 }

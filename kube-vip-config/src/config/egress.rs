@@ -56,32 +56,34 @@ pub struct EgressService {
 }
 
 impl EgressService {
-    /// Whether the port and network annotations select a destination.
+    /// Whether this Service's egress annotations apply to a connection to `destination`, with this IP protocol number.
+    /// The port must be listed, and the address allowed and not denied. An empty list of ports or of allowed networks
+    /// matches everything.
     pub fn selects(&self, protocol: u8, destination: SocketAddr) -> bool {
-        let is_in =
-            |networks: &[IpNet]| networks.iter().any(|network| network.contains(&destination.ip()));
-        includes(&self.ports, protocol, destination.port())
-            && (self.allowed.is_empty() || is_in(&self.allowed))
-            && !is_in(&self.denied)
+        let contains_destination = |network: &IpNet| network.contains(&destination.ip());
+        matches_port_filter(&self.ports, protocol, destination.port())
+            && (self.allowed.is_empty() || self.allowed.iter().any(contains_destination))
+            && !self.denied.iter().any(contains_destination)
     }
 
-    /// Whether `flush-conntrack` deletes a connection, given the addresses of its first packet before any NAT.
+    /// Whether this Service's `flush-conntrack` annotation deletes a connection's conntrack entry. It does for
+    /// connections from or to one of the VIPs, on the selected ports.
     ///
-    /// It deletes only connections from or to one of the VIPs. An egress connection of a Pod has the Pod's address as its
-    /// source here, so it is kept.
+    /// `source` and `destination` are those of the first packet, before any NAT. A Pod's outbound connection thus has
+    /// the Pod's address as its source, and is kept.
     pub fn flushes(&self, protocol: u8, source: IpAddr, destination: SocketAddr) -> bool {
         let port = destination.port();
         // `ports` are ports of remote hosts, and `flushed_ports` are ports of the VIPs.
         let is_flushed_outbound =
-            self.vips.contains(&source) && includes(&self.ports, protocol, port);
-        let is_flushed_inbound =
-            self.vips.contains(&destination.ip()) && includes(&self.flushed_ports, protocol, port);
+            self.vips.contains(&source) && matches_port_filter(&self.ports, protocol, port);
+        let is_flushed_inbound = self.vips.contains(&destination.ip())
+            && matches_port_filter(&self.flushed_ports, protocol, port);
         is_flushed_outbound || is_flushed_inbound
     }
 }
 
 /// Whether a port filter matches an IP protocol number and a port. An empty filter matches everything.
-fn includes(ports: &BTreeSet<(Protocol, u16)>, protocol: u8, port: u16) -> bool {
+fn matches_port_filter(ports: &BTreeSet<(Protocol, u16)>, protocol: u8, port: u16) -> bool {
     ports.is_empty()
         || ports.iter().any(|&(listed_protocol, listed_port)| {
             listed_protocol as u8 == protocol && listed_port == port

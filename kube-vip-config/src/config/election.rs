@@ -58,20 +58,22 @@ impl Election {
         }
     }
 
-    /// Whether a running agent can reload to `other`. Only the secret and VRRP groups may change.
+    /// Whether a running agent can switch from this election to `other` by a reload. Only the shared secret and the
+    /// VRRP settings may change, and authentication may be turned neither on nor off.
     pub fn can_become(&self, other: &Self) -> bool {
-        let is_same = match (self, other) {
+        let is_compatible = match (self, other) {
             (Self::Quorum(old), Self::Quorum(new)) => {
-                // Equal apart from the secret.
-                Quorum { secret: old.secret.clone(), ..(**new).clone() } == **old
+                let mut new_with_old_secret = new.clone();
+                new_with_old_secret.secret = old.secret.clone();
+                new_with_old_secret == *old
             }
             (Self::Vrrp(_), Self::Vrrp(_)) => true,
             _ => self == other,
         };
-        is_same && self.is_insecure() == other.is_insecure()
+        is_compatible && self.is_insecure() == other.is_insecure()
     }
 
-    /// `None` if the election has no secret source.
+    /// Whether authentication between peers is turned off; `None` if the election has no secret source.
     fn is_insecure(&self) -> Option<bool> {
         self.secret().map(|source| *source == SecretSource::Insecure)
     }

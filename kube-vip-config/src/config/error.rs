@@ -44,12 +44,13 @@ impl ConfigError {
 impl std::error::Error for ConfigError {}
 
 impl fmt::Display for ConfigError {
+    /// Writes the first problem with its location, and the number of further problems.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((first, more)) = self.problems.split_first() else {
             return f.write_str(&self.source);
         };
 
-        // A problem with an origin names its flag or variable instead.
+        // A value from a flag or variable has no location in the file; `Problem` prints its origin itself.
         if !self.source.is_empty() && first.origin.is_none() {
             f.write_str(&self.source)?;
             if let Some(line) = first.line {

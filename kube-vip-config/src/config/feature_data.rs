@@ -34,16 +34,18 @@ impl FeatureData {
         value.downcast_ref()
     }
 
-    /// Stores the value, or removes it if it is the default. Returns whether it has changed.
+    /// Stores `value` as the one value of its type, and returns whether that has changed anything. A default value is
+    /// represented by the absence of an entry.
     pub fn set<T: FeatureValue + Default + Eq>(&mut self, value: T) -> bool {
-        let value = Some(value).filter(|value| *value != T::default());
-        if self.get() == value.as_ref() {
+        let entry = if value == T::default() { None } else { Some(value) };
+        if self.get::<T>() == entry.as_ref() {
             return false;
         }
 
-        match value {
-            Some(value) => self.0.insert(TypeId::of::<T>(), Arc::new(value)),
-            None => self.0.remove(&TypeId::of::<T>()),
+        let Self(values_by_type) = self;
+        match entry {
+            Some(value) => values_by_type.insert(TypeId::of::<T>(), Arc::new(value)),
+            None => values_by_type.remove(&TypeId::of::<T>()),
         };
         true
     }

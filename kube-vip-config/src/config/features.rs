@@ -64,13 +64,20 @@ impl TunnelOptions {
 
         let usable = (LOWEST_MARK..=u8::MAX).filter(|mark| !RESERVED_MARKS.contains(mark));
         let count = usable.clone().count();
+
+        // The usual port starts at the lowest mark, the next port at the next mark, and so on.
         let start = usize::from(listen_port.wrapping_sub(USUAL_WIREGUARD_PORT)) % count;
         usable.cycle().skip(start).take(count)
     }
 
-    /// The keepalive of Go kube-vip, and an MTU of 1500 less WireGuard's overhead over IPv6.
+    /// The default options of a WireGuard tunnel on this port.
     pub fn new(listen_port: u16) -> Self {
+        /// As in Go kube-vip.
+        const KEEPALIVE_SECONDS: u16 = 5;
+        /// 1500 bytes, less WireGuard's overhead over IPv6.
+        const MTU: u16 = 1420;
+
         let mark = Self::marks(listen_port).next().unwrap_or(u8::MAX);
-        Self { preshared_key: None, keepalive: 5, mtu: 1420, host_ports: true, mark }
+        Self { preshared_key: None, keepalive: KEEPALIVE_SECONDS, mtu: MTU, host_ports: true, mark }
     }
 }

@@ -42,7 +42,8 @@ impl HealthCheck {
         self.options.as_ref()?.test.as_ref()
     }
 
-    /// The configured TLS server name.
+    /// The TLS server name, without any port: the Host header of an HTTP probe, or the `server_name` option of a TCP
+    /// probe. `None` if that is not configured.
     #[doc(hidden)]
     pub fn server_name(&self) -> Option<&str> {
         let host = match &self.probe {

@@ -141,9 +141,13 @@ impl Config {
         }
     }
 
-    /// A VIP's interface; `None` if this host has none for it.
-    pub fn interface_of(&self, vip: &IpAddr) -> Option<&String> {
-        self.vips.get(vip).map_or(Some(&self.interface), |vip| self.interface_for(vip))
+    /// The name of the interface that carries an address; `None` if this host has none for it. An address that is no
+    /// VIP gets the default interface.
+    pub fn interface_of(&self, address: &IpAddr) -> Option<&String> {
+        match self.vips.get(address) {
+            Some(vip) => self.interface_for(vip),
+            None => Some(&self.interface),
+        }
     }
 
     /// The name of the interface that carries a VIP: its own, or else the default one. `None` if its interface is
@@ -161,11 +165,10 @@ impl Config {
         self.wireguard.as_ref()?.tunnels.get(vip).map(Arc::as_ref)
     }
 
-    /// The VIPs that cannot be served in WireGuard mode.
+    /// In WireGuard mode, the VIPs that cannot be served because they have no tunnel. Empty in other modes.
     pub fn vips_without_tunnel(&self) -> impl Iterator<Item = &IpAddr> {
-        // Other modes skip the walk over all VIPs.
-        let count = if self.wireguard.is_some() { self.vips.len() } else { 0 };
-        self.vips.addresses().take(count).filter(|vip| self.tunnel(vip).is_none())
+        let vips_to_check = if self.wireguard.is_some() { self.vips.len() } else { 0 };
+        self.vips.addresses().take(vips_to_check).filter(|vip| self.tunnel(vip).is_none())
     }
 
     /// Whether the configurations are equal apart from VIPs and Services.
@@ -175,7 +178,7 @@ impl Config {
         Self { vips, services, ..self.clone() } == *other
     }
 
-    /// A copy without IPv6 VIPs.
+    /// A copy with IPv6 support turned off, and with the IPv6 VIPs removed, also from the load balancers.
     pub fn of_ipv4(&self) -> Self {
         let mut config = self.clone();
         config.limits.ipv6 = false;
@@ -218,18 +221,18 @@ impl Config {
         !self.features.agentless_nodes.contains(node)
     }
 
-    /// The other hosts that may run an agent.
+    /// The other hosts that may run an agent: all remote peers, except the nodes that are known to run none.
     #[doc(hidden)]
     pub fn probed_peers(&self) -> impl Iterator<Item = &Peer> + Clone {
-        // In Kubernetes, the peers are sorted by name like the nodes without an agent. Walking both lists in step
-        // recognises thousands of those nodes without a set lookup for each.
-        let mut agentless = self.features.agentless_nodes.iter().peekable();
+        // An optimisation: in Kubernetes, `remote_peers` and `agentless_nodes` are both sorted by name. Walking them in
+        // step rules out thousands of agentless nodes without a set lookup for each.
+        let mut agentless_nodes = self.features.agentless_nodes.iter().peekable();
         self.remote_peers.iter().filter(move |peer| {
-            let is_next_agentless = agentless.next_if_eq(&&peer.id).is_some();
-            if is_next_agentless {
+            if agentless_nodes.peek() == Some(&&peer.id) {
+                agentless_nodes.next();
                 return false;
             }
-            // The lists may be out of step, so the other peers still need the lookup.
+            // The walk misses agentless nodes if the two lists are out of step, so look this peer up in the set.
             self.may_have_agent(&peer.id)
         })
     }

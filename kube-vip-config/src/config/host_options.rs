@@ -161,16 +161,17 @@ impl Config {
         }
     }
 
-    /// All checks of backends, each with its load balancer's name.
+    /// All health checks of backends, each with its load balancer's name: those of L4 load balancers, those of HTTP
+    /// load balancers, and those that single backends have of their own.
     pub fn health_checks(&self) -> impl Iterator<Item = (&str, &HealthCheck)> {
-        let l4_checks = self
-            .load_balancers
-            .iter()
-            .filter_map(|lb| Some((&*lb.name, lb.health_check.as_deref()?)));
-        let http_checks = self
-            .http_balancers
-            .iter()
-            .filter_map(|lb| Some((&*lb.name, lb.health_check.as_ref()?)));
+        let l4_checks = self.load_balancers.iter().filter_map(|balancer| {
+            let check = balancer.health_check.as_deref()?;
+            Some((&*balancer.name, check))
+        });
+        let http_checks = self.http_balancers.iter().filter_map(|balancer| {
+            let check = balancer.health_check.as_ref()?;
+            Some((balancer.name.as_str(), check))
+        });
         l4_checks.chain(http_checks).chain(self.per_backend_checks())
     }
 
@@ -183,12 +184,13 @@ impl Config {
         })
     }
 
-    /// Every command that the agent may run.
+    /// Every external command that the agent may run: the scripts of VRRP groups, and the commands of health checks.
     pub fn commands(&self) -> impl Iterator<Item = &Command> {
-        let of_checks = self.health_checks().filter_map(|(_, check)| match check.test()? {
-            Test::Command(command) => Some(command),
+        let vrrp_commands = self.election.vrrp_groups().iter().flat_map(Group::commands);
+        let check_commands = self.health_checks().filter_map(|(_, check)| match check.test() {
+            Some(Test::Command(command)) => Some(command),
             _ => None,
         });
-        self.election.vrrp_groups().iter().flat_map(Group::commands).chain(of_checks)
+        vrrp_commands.chain(check_commands)
     }
 }

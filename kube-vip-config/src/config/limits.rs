@@ -43,25 +43,30 @@ pub(crate) struct RequiredEntries {
 }
 
 impl RequiredEntries {
-    /// Counts the frontend and backend map entries that the load balancers need. Each needs its entries once per
-    /// address that it is reached at. `vips` and `host_addresses` are the numbers of such addresses.
-    pub(crate) fn of(vips: usize, host_addresses: usize, load_balancers: &[LoadBalancer]) -> Self {
-        let mut needs = Self { frontends: 0, backends: 0 };
-        for lb in load_balancers {
-            let addresses = if lb.bind_to_vip {
-                lb.vips.as_ref().map_or(vips, Vec::len)
-            } else {
+    /// Counts the frontend and backend map entries that the load balancers need. Each needs its entries once for every
+    /// address that it serves: its VIPs, or else the hosts' own addresses.
+    pub(crate) fn of(
+        vip_count: usize,
+        host_address_count: usize,
+        load_balancers: &[LoadBalancer],
+    ) -> Self {
+        let mut required = Self { frontends: 0, backends: 0 };
+        for balancer in load_balancers {
+            let address_count = match &balancer.vips {
                 // At least two are counted, because the configuration need not list a host's addresses.
-                host_addresses.max(2)
+                _ if !balancer.bind_to_vip => host_address_count.max(2),
+                Some(listed_vips) => listed_vips.len(),
+                None => vip_count,
             };
-            needs.frontends += addresses;
-            needs.backends += addresses * lb.backends.len();
+            required.frontends += address_count;
+            required.backends += address_count * balancer.backends.len();
         }
-        needs
+        required
     }
 }
 
-/// The map capacity for `needed` entries. It is doubled because old and new entries coexist during an update.
+/// The map capacity for `needed` entries: twice as many, rounded up to a power of two. It is doubled because old and
+/// new entries coexist during an update.
 pub(crate) fn capacity_for(needed: usize) -> u32 {
     let room = needed.saturating_mul(2).checked_next_power_of_two();
     room.and_then(|room| u32::try_from(room).ok()).unwrap_or(u32::MAX)

@@ -14,20 +14,22 @@ pub enum NoticeKind {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Kinds(BTreeMap<String, NoticeKind>);
+struct KindsByNotice(BTreeMap<String, NoticeKind>);
 
 #[doc(hidden)]
 impl Config {
-    /// Adds a warning about the configuration, and records its kind so that it can be looked up by its text.
+    /// Adds a warning about the configuration, and records its kind for [`Self::kind_of_notice`].
     pub fn add_notice(&mut self, kind: NoticeKind, text: String) {
-        let Kinds(mut kinds) = self.features.data.get().cloned().unwrap_or_default();
+        // `notices` is public and holds only texts, so the kinds are kept in `data`, which stores one value per type.
+        let KindsByNotice(mut kinds) = self.features.data.get().cloned().unwrap_or_default();
         kinds.insert(text.clone(), kind);
-        Arc::make_mut(&mut self.features).data.set(Kinds(kinds));
+        Arc::make_mut(&mut self.features).data.set(KindsByNotice(kinds));
+
         self.notices.push(text);
     }
 
     pub fn kind_of_notice(&self, notice: &str) -> Option<NoticeKind> {
-        let Kinds(kinds) = self.features.data.get()?;
+        let KindsByNotice(kinds) = self.features.data.get()?;
         kinds.get(notice).copied()
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use kube_vip_base::CowMap;
 
-use super::{Config, FeatureOptions, Route, Vip};
+use super::{Config, FeatureOptions, Route};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -51,12 +51,10 @@ impl Config {
         host_routes.is_empty() && self.reach_of(address).aggregates.is_empty()
     }
 
-    /// Whether an address is announced in two ways: by its owner with ARP or NDP, and by routes, also from other nodes.
-    /// An egress address never counts.
+    /// Whether a VIP is announced in two ways: by its owner with ARP or NDP, and as a route, also by other nodes. That
+    /// happens if the rules of its address pool add routes. It never applies to a VIP that Pods use for egress.
     pub fn is_also_anycast(&self, address: &IpAddr) -> bool {
-        // A pool's rules can add routes to an address whose main method is ARP or NDP.
         let has_pool_routes = self.routes_of(address).is_some();
-        let is_on_link = |vip: &Vip| !vip.is_routed();
-        has_pool_routes && self.vips.get(address).is_some_and(|vip| is_on_link(vip) && !vip.egress)
+        has_pool_routes && self.vips.get(address).is_some_and(|vip| !vip.is_routed() && !vip.egress)
     }
 }

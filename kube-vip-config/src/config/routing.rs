@@ -167,12 +167,13 @@ pub struct LabelTerm {
 }
 
 impl LabelTerm {
-    /// Whether the labels match this term.
+    /// Whether a node's labels satisfy this term of a label selector.
     pub fn is_met(&self, labels: &BTreeMap<String, String>) -> bool {
-        let matches = labels
-            .get(&self.key)
-            .is_some_and(|found| self.value.as_ref().is_none_or(|value| value == found));
-        matches != self.negated
+        let has_label = match &self.value {
+            Some(value) => labels.get(&self.key) == Some(value),
+            None => labels.contains_key(&self.key),
+        };
+        if self.negated { !has_label } else { has_label }
     }
 }
 

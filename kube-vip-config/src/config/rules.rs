@@ -54,7 +54,7 @@ pub fn unfit_as_vip(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// Rejects non-unicast and IPv4-mapped addresses. `text` is the user's input, for the message.
+/// Returns an error message if an address is IPv4-mapped or not unicast. `text` is the address as the user wrote it.
 pub(crate) fn unicast(address: IpAddr, text: &str) -> Option<String> {
     let canonical = address.to_canonical();
     if canonical != address {
@@ -70,11 +70,13 @@ pub(crate) fn unicast(address: IpAddr, text: &str) -> Option<String> {
     Some(format!("{} is {kind}; expected a unicast address", quote(text)))
 }
 
+/// Returns an error message if an address is of a type that cannot be a VIP.
 pub(crate) fn vip(address: IpAddr) -> Option<String> {
     let kind = unfit_as_vip(address)?;
     Some(format!("{address} is a {kind} address; use an unused address in the hosts' subnet"))
 }
 
+/// Returns an error message if there are more VIPs than the data plane has ownership records for.
 pub(crate) fn vip_count(count: usize) -> Option<String> {
     (count > LEASES).then(|| format!("too many VIPs: {count} (maximum {LEASES})"))
 }
@@ -87,7 +89,8 @@ pub(crate) fn peer_id(id: &str) -> Option<String> {
     })
 }
 
-/// Validates a peer's address. `earlier` holds the peer's preceding addresses, to detect duplicates.
+/// Returns an error message if a peer's address is a VIP, IPv6 link-local, or among the peer's `earlier` addresses. A
+/// loopback address is valid only on a `single_node`, which has no peers that need to reach it.
 pub(crate) fn peer_address(
     address: IpAddr,
     earlier: &[IpAddr],
@@ -116,7 +119,8 @@ pub(crate) struct DistinctPeers {
 }
 
 impl DistinctPeers {
-    /// Adds a peer. If it duplicates an earlier one, returns the field name and an error message.
+    /// Remembers the id and addresses of the peer at the key `path`. If an earlier peer has one of them too, returns
+    /// the name of that field and an error message.
     pub(crate) fn add(&mut self, peer: &Peer, path: &str) -> Option<(&'static str, String)> {
         let duplicate = self.find_duplicate(peer);
 
@@ -129,24 +133,27 @@ impl DistinctPeers {
 
     /// If an earlier peer has the same id or one of the same addresses, returns that key and an error message.
     fn find_duplicate(&self, peer: &Peer) -> Option<(&'static str, String)> {
-        if let Some(other) = self.ids.get(&peer.id) {
+        if let Some(other_peer) = self.ids.get(&peer.id) {
             let id = quote(&peer.id);
-            return Some((
-                "id",
-                format!("{id} is already the id of {other}; peer ids must be unique"),
-            ));
+            let message =
+                format!("{id} is already the id of {other_peer}; peer ids must be unique");
+            return Some(("id", message));
         }
 
-        peer.addresses.iter().find_map(|address| {
-            let other = self.addresses.get(address)?;
-            let message =
-                format!("{address} is already used by {other}; peer addresses must be unique");
-            Some(("address", message))
-        })
+        for address in &peer.addresses {
+            if let Some(other_peer) = self.addresses.get(address) {
+                let message = format!(
+                    "{address} is already used by {other_peer}; peer addresses must be unique"
+                );
+                return Some(("address", message));
+            }
+        }
+        None
     }
 }
 
-/// Validates a backend address. The caller prefixes the message with the address.
+/// The reason why a backend cannot have this address, or `None` if it can. The text continues a sentence that starts
+/// with the address.
 pub(crate) fn backend_address(address: IpAddr, vips: &[IpAddr]) -> Option<&'static str> {
     if address.is_loopback() {
         Some(
@@ -177,8 +184,9 @@ pub(crate) fn backend_count(balancer: &LoadBalancer) -> Option<String> {
     })
 }
 
-/// Warnings for a backend list that is valid but probably a mistake.
-pub(crate) fn backend_notices(balancer: &LoadBalancer, vips: &[IpAddr]) -> Vec<String> {
+/// Warnings for a backend list that is valid but probably a mistake: it is empty, all its weights are 0, or it has no
+/// backend of a VIP's IP family.
+pub(crate) fn backend_notices(balancer: &LoadBalancer, all_vips: &[IpAddr]) -> Vec<String> {
     let backends = &balancer.backends;
     if backends.is_empty() {
         return vec!["no backends configured; connections will be refused".to_owned()];
@@ -190,7 +198,8 @@ pub(crate) fn backend_notices(balancer: &LoadBalancer, vips: &[IpAddr]) -> Vec<S
     }
 
     if balancer.bind_to_vip {
-        for vip in balancer.vips.as_deref().unwrap_or(vips) {
+        let served_vips = balancer.vips.as_deref().unwrap_or(all_vips);
+        for vip in served_vips {
             if !backends.iter().any(|backend| backend.address.is_ipv4() == vip.is_ipv4()) {
                 let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
                 notices.push(format!("no {family} backend; connections to {vip} will be refused"));
@@ -223,11 +232,13 @@ pub(crate) fn invalid_duration(text: &str, bounds: &RangeInclusive<Duration>) ->
     format!("{} is invalid: expected a duration from {min} to {max}, e.g. 3s or 500ms", quote(text))
 }
 
-/// Formats a duration in the largest unit that divides it.
+/// Formats a duration in the largest unit that divides it: hours, minutes, seconds or milliseconds.
 pub(super) fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
-    let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let unit = units.into_iter().find(|(size, _)| millis >= *size && millis.is_multiple_of(*size));
-    let (size, name) = unit.unwrap_or((1, "ms"));
-    format!("{}{name}", millis / size)
+    for (unit, unit_millis) in [("h", 3_600_000), ("m", 60_000), ("s", 1_000)] {
+        if millis >= unit_millis && millis.is_multiple_of(unit_millis) {
+            return format!("{}{unit}", millis / unit_millis);
+        }
+    }
+    format!("{millis}ms")
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_types::services::{Ingress, IngressPort, Name};
 
-use super::{Config, LoadBalancer, TransportAddr};
+use super::{Config, LoadBalancer, TransportAddr, Vips};
 
 /// The load balancers of all Service ports. Kept outside [`Config`] because endpoints change far more often.
 /// Unchanged ports keep the same `Arc`.
@@ -78,55 +78,52 @@ impl Config {
 
     /// The warnings to log: all notices, and Service problems other than pending states.
     pub fn warnings(&self) -> BTreeSet<String> {
-        self.notices.iter().cloned().chain(self.services.values().flat_map(warnings)).collect()
+        let about_services = self.services.values().flat_map(service_warnings);
+        self.notices.iter().cloned().chain(about_services).collect()
     }
 
-    /// The warnings that are new since `before`.
+    /// The notices and the warnings about Services that this configuration has, and the earlier one, `before`, did not.
     pub fn warnings_since(&self, before: &Self) -> BTreeSet<String> {
-        let mut added: BTreeSet<String> = self
-            .notices
-            .iter()
-            .filter(|notice| !before.notices.contains(notice))
-            .cloned()
-            .collect();
+        let mut added = BTreeSet::new();
+        for notice in &self.notices {
+            if !before.notices.contains(notice) {
+                added.insert(notice.clone());
+            }
+        }
 
         for change in before.services.changes(&self.services) {
-            let Some(new) = change.new else { continue };
-            let old: Vec<String> =
-                change.old.map(|old| warnings(old).collect()).unwrap_or_default();
-            added.extend(warnings(new).filter(|warning| !old.contains(warning)));
+            let Some(new_service) = change.new else { continue };
+            let old_warnings: Vec<String> = match change.old {
+                Some(old_service) => service_warnings(old_service).collect(),
+                None => Vec::new(),
+            };
+            added.extend(
+                service_warnings(new_service).filter(|warning| !old_warnings.contains(warning)),
+            );
         }
         added
     }
 
-    /// Removes the Service and DNS-derived VIPs for which `why` returns a reason, and records that reason as a warning.
-    /// Returns the previous configuration if any VIP was removed.
+    /// Removes the VIPs for which `reason_to_skip` returns a reason, and records that reason as a warning. Only a VIP
+    /// from a Service, a DNS name or a ConfigMap can be removed.
+    ///
+    /// Returns the original configuration if any VIP was removed.
     pub fn leave_out(
         &mut self,
-        mut why: impl FnMut(&Self, IpAddr) -> Option<String>,
+        mut reason_to_skip: impl FnMut(&Self, IpAddr) -> Option<String>,
     ) -> Option<Self> {
+        // The loop changes `self.services`, so it borrows the Services' names from a copy.
         let services = self.services.clone();
 
-        // Each VIP comes with the name of its Service, if it has one.
-        let mut vips: Vec<(Option<&Name>, IpAddr)> = Vec::new();
-        for service in services.values() {
-            vips.extend(service.vips.iter().map(|vip| (Some(&service.name), *vip)));
-        }
-        for (address, vip) in self.vips.iter() {
-            if vip.named {
-                vips.push((None, *address));
-            }
-        }
-
-        let mut previous = None;
+        let mut original = None;
         let mut left_out = BTreeSet::new();
-        for (name, vip) in vips {
-            let Some(reason) = why(self, vip) else { continue };
-            if previous.is_none() {
-                previous = Some(self.clone());
+        for (service_name, vip) in removable_vips(&services, &self.vips) {
+            let Some(reason) = reason_to_skip(self, vip) else { continue };
+            if original.is_none() {
+                original = Some(self.clone());
             }
 
-            self.record_left_out(name, reason);
+            self.record_left_out(service_name, reason);
             left_out.insert(vip);
         }
 
@@ -135,18 +132,18 @@ impl Config {
         }
 
         self.remove_vips(&left_out);
-        previous
+        original
     }
 
     /// Records why a VIP is left out: as a condition of its Service if it has one, and otherwise as a notice.
-    fn record_left_out(&mut self, name: Option<&Name>, reason: String) {
-        match name.and_then(|name| self.services.get_mut(name)) {
-            Some(service) => {
-                Arc::make_mut(service)
-                    .troubles
-                    .push(ServiceCondition::new("NotOnThisNode", reason));
-            }
-            None => self.notices.push(format!("skipping a VIP: {reason}")),
+    fn record_left_out(&mut self, service_name: Option<&Name>, reason: String) {
+        if let Some(name) = service_name
+            && let Some(service) = self.services.get_mut(name)
+        {
+            let condition = ServiceCondition::new("NotOnThisNode", reason);
+            Arc::make_mut(service).troubles.push(condition);
+        } else {
+            self.notices.push(format!("skipping a VIP: {reason}"));
         }
     }
 
@@ -157,24 +154,47 @@ impl Config {
             self.vips.remove(vip);
         }
 
-        let stays = |vip: &IpAddr| !removed.contains(vip);
+        let is_kept = |vip: &IpAddr| !removed.contains(vip);
         for service in self.services.values_mut() {
-            if !service.vips.iter().all(stays) {
-                Arc::make_mut(service).vips.retain(stays);
+            // Test first, because `make_mut` copies a Service that other configurations share.
+            if !service.vips.iter().all(is_kept) {
+                Arc::make_mut(service).vips.retain(is_kept);
             }
         }
 
         for balancer in &mut self.load_balancers {
             if let Some(vips) = &mut balancer.vips {
-                vips.retain(stays);
+                vips.retain(is_kept);
             }
         }
+
+        // A load balancer without a list of its own serves all VIPs, and stays.
         self.load_balancers
             .retain(|balancer| balancer.vips.as_ref().is_none_or(|vips| !vips.is_empty()));
     }
 }
 
-fn warnings(service: &Arc<Service>) -> impl Iterator<Item = String> {
+/// The VIPs that a host may skip if it cannot serve them: those of Services, each with its Service's name, and those
+/// from a DNS name or a ConfigMap.
+fn removable_vips<'a>(
+    services: &'a ServicesByName,
+    vips: &Vips,
+) -> Vec<(Option<&'a Name>, IpAddr)> {
+    let mut removable = Vec::new();
+    for service in services.values() {
+        removable.extend(service.vips.iter().map(|vip| (Some(&service.name), *vip)));
+    }
+
+    for (address, vip) in vips.iter() {
+        if vip.named {
+            removable.push((None, *address));
+        }
+    }
+    removable
+}
+
+/// A warning for each of a Service's conditions, except those that only say that it is pending.
+fn service_warnings(service: &Arc<Service>) -> impl Iterator<Item = String> {
     let conditions = service.troubles.iter().filter(|condition| !condition.waits);
     conditions.map(|condition| format!("Service {}: {}", service.name, condition.text))
 }

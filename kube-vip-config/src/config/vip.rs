@@ -238,14 +238,16 @@ impl Vips {
         self.iter().filter_map(|(address, vip)| Some((address, vip.interface.as_ref()?)))
     }
 
-    /// Adds a VIP, or replaces its record.
+    /// Adds a VIP, or replaces its settings. VIPs with equal settings share one reference-counted record of them.
     pub fn insert(&mut self, address: IpAddr, vip: impl Into<Arc<Vip>>) {
         let vip = vip.into();
-        if self.all.get(&address) != Some(&vip) {
-            self.release_record(&address);
-            let shared = share_record(Arc::make_mut(&mut self.records), vip);
-            self.all.insert(address, shared);
+        if self.all.get(&address) == Some(&vip) {
+            return;
         }
+
+        self.release_record(&address);
+        let shared = share_record(Arc::make_mut(&mut self.records), vip);
+        self.all.insert(address, shared);
     }
 
     /// Adds, replaces or removes a VIP.
@@ -265,12 +267,12 @@ impl Vips {
     /// no VIP uses them any more.
     fn release_record(&mut self, address: &IpAddr) {
         let Some(vip) = self.all.get(address) else { return };
-        if let Entry::Occupied(mut entry) = Arc::make_mut(&mut self.records).entry(Arc::clone(vip))
-        {
-            *entry.get_mut() -= 1;
-            if *entry.get() == 0 {
-                entry.remove();
-            }
+        let use_counts = Arc::make_mut(&mut self.records);
+        let Entry::Occupied(mut use_count) = use_counts.entry(Arc::clone(vip)) else { return };
+
+        *use_count.get_mut() -= 1;
+        if *use_count.get() == 0 {
+            use_count.remove();
         }
     }
 
@@ -280,9 +282,10 @@ impl Vips {
         &mut self,
         mut choose: impl FnMut(IpAddr, &VipInterface) -> Option<VipInterface>,
     ) {
-        for (address, vip) in self.clone().iter() {
-            let Some(wanted) = &vip.interface else { continue };
-            let interface = choose(*address, wanted);
+        let snapshot = self.clone();
+        for (address, vip) in snapshot.iter() {
+            let Some(configured) = &vip.interface else { continue };
+            let interface = choose(*address, configured);
             if interface != vip.interface {
                 self.insert(*address, Vip { interface, ..vip.clone() });
             }
@@ -296,9 +299,10 @@ impl Vips {
 }
 
 impl<V: Into<Arc<Vip>>> FromIterator<(IpAddr, V)> for Vips {
-    fn from_iter<I: IntoIterator<Item = (IpAddr, V)>>(all: I) -> Self {
+    /// Collects the VIPs, and lets those with equal settings share one record of them.
+    fn from_iter<I: IntoIterator<Item = (IpAddr, V)>>(vips: I) -> Self {
         let mut all: CowMap<_, Arc<Vip>> =
-            all.into_iter().map(|(address, vip)| (address, vip.into())).collect();
+            vips.into_iter().map(|(address, vip)| (address, vip.into())).collect();
 
         let mut records = HashMap::new();
         for vip in all.values_mut() {
@@ -308,9 +312,9 @@ impl<V: Into<Arc<Vip>>> FromIterator<(IpAddr, V)> for Vips {
     }
 }
 
-/// Increments a record's use count and returns its shared instance.
-fn share_record(records: &mut HashMap<Arc<Vip>, usize>, vip: Arc<Vip>) -> Arc<Vip> {
-    let entry = records.entry(vip);
+/// Returns the record in `use_counts` that equals `vip`, and increments its count. If there is none, `vip` becomes it.
+fn share_record(use_counts: &mut HashMap<Arc<Vip>, usize>, vip: Arc<Vip>) -> Arc<Vip> {
+    let entry = use_counts.entry(vip);
     let shared = Arc::clone(entry.key());
     *entry.or_default() += 1;
     shared

@@ -139,20 +139,22 @@ impl Group {
     /// does not support it.
     pub fn advertisement(&self) -> Advertisement {
         let is_ipv4 = self.is_ipv4();
-        let (version, max) = if is_ipv4 {
-            (self.version, MAX_ADVERTISED_IPV4)
-        } else {
-            (Version::V3, MAX_ADVERTISED_IPV6)
-        };
+        let version = if is_ipv4 { self.version } else { Version::V3 };
+
+        let max_addresses = if is_ipv4 { MAX_ADVERTISED_IPV4 } else { MAX_ADVERTISED_IPV6 };
+        let same_family_vips = self.advertised().filter(|vip| vip.is_ipv4() == is_ipv4);
+
+        // Only version 3's checksum can cover an IP pseudo-header: always over IPv6, and over IPv4 if configured.
+        let pseudo_header = version == Version::V3 && (!is_ipv4 || self.pseudo_header);
 
         Advertisement {
             version,
             id: self.id,
             priority: self.priority,
             interval: self.interval,
-            addresses: self.advertised().filter(|vip| vip.is_ipv4() == is_ipv4).take(max).collect(),
+            addresses: same_family_vips.take(max_addresses).collect(),
             password: if version == Version::V2 { self.password } else { None },
-            pseudo_header: version == Version::V3 && (self.pseudo_header || !is_ipv4),
+            pseudo_header,
         }
     }
 
@@ -208,33 +210,23 @@ impl Group {
         priority.clamp(1, 254) as u8
     }
 
-    /// The settings that contradict each other, by key.
+    /// Validates the group's settings against its VRRP version and its VIPs. Returns each offending key with an error
+    /// message.
     pub(crate) fn conflicts(&self) -> Vec<(&'static str, String)> {
+        // IPv6 VIPs force version 3. While there are no VIPs, as before DNS is resolved, the configured version counts.
+        let has_vips = !self.vips.is_empty();
+        let version = if has_vips { self.advertisement().version } else { self.version };
+
         let mut errors = Vec::new();
-        // The VIPs' IP version may force version 3. Without VIPs, as before DNS is resolved, the setting counts.
-        let version =
-            if self.vips.is_empty() { self.version } else { self.advertisement().version };
-
-        let (unit, max) = version.interval_field();
-        let fits_interval_field = self.interval.as_millis().is_multiple_of(unit.as_millis())
-            && (unit..=unit * max).contains(&self.interval);
-        if !fits_interval_field {
-            let expected = match version {
-                Version::V2 => "whole seconds from 1s to 255s; version 3 allows fractions",
-                Version::V3 => "a multiple of 10ms, up to 40950ms",
-            };
-            errors
-                .push(("interval", format!("{:?} is invalid: expected {expected}", self.interval)));
+        if let Some(message) = interval_error(self.interval, version) {
+            errors.push(("interval", message));
         }
-
         if self.password.is_some() && version == Version::V3 {
-            errors.push((
-                "password",
-                "version 3, which IPv6 requires, has no password; remove it".to_owned(),
-            ));
+            let message = "version 3, which IPv6 requires, has no password; remove it";
+            errors.push(("password", message.to_owned()));
         }
 
-        if !self.vips.is_empty() {
+        if has_vips {
             for peer in &self.peers {
                 errors.extend(self.host_address_conflict("peers", peer));
             }
@@ -245,7 +237,8 @@ impl Group {
         errors
     }
 
-    /// An error for `key` if `address` is a VIP, or not of the advertisements' IP version.
+    /// Validates an address that sends or receives the group's advertisements. Returns `key` with an error message if
+    /// it is one of the VIPs, or not of the advertisements' IP version.
     fn host_address_conflict(
         &self,
         key: &'static str,
@@ -258,6 +251,21 @@ impl Group {
         let family = if self.is_ipv4() { "IPv4" } else { "IPv6" };
         Some((key, format!("{address} is invalid: expected a host's own {family} address")))
     }
+}
+
+/// Returns an error message if the advertisements of this VRRP version cannot express `interval`.
+fn interval_error(interval: Duration, version: Version) -> Option<String> {
+    let (unit, max_units) = version.interval_field();
+    let is_whole_units = interval.as_millis().is_multiple_of(unit.as_millis());
+    if is_whole_units && (unit..=unit * max_units).contains(&interval) {
+        return None;
+    }
+
+    let expected = match version {
+        Version::V2 => "whole seconds from 1s to 255s; version 3 allows fractions",
+        Version::V3 => "a multiple of 10ms, up to 40950ms",
+    };
+    Some(format!("{interval:?} is invalid: expected {expected}"))
 }
 
 #[cfg(test)]

@@ -19,15 +19,15 @@ pub(super) const MASK_SOURCE: &str = "/etc/kubernetes/pki/.kube-vip-mask";
 /// The files in [`PKI`] that the settings name.
 pub(super) fn settings_files(settings: &Settings) -> Vec<String> {
     let names = ["control_plane_health_check_ca_path", "etcdCACert", "etcdCert", "etcdKey"];
-    names.iter().filter_map(|name| in_pki(Path::new(settings.text(name)))).collect()
+    names.iter().filter_map(|name| path_in_pki(Path::new(settings.text(name)))).collect()
 }
 
 /// The files in `/etc/kubernetes/pki` that a kubeconfig's current context refers to. `path` is that of the kubeconfig.
 pub fn kubeconfig_files(path: &Path, text: &str) -> Vec<String> {
     let kubeconfig: Value = serde_saphyr::from_str(text).unwrap_or_default();
-    let context = entry(&kubeconfig, "context", &kubeconfig["current-context"]);
-    let cluster = entry(&kubeconfig, "cluster", &context["cluster"]);
-    let user = entry(&kubeconfig, "user", &context["user"]);
+    let context = find_named_entry(&kubeconfig, "context", &kubeconfig["current-context"]);
+    let cluster = find_named_entry(&kubeconfig, "cluster", &context["cluster"]);
+    let user = find_named_entry(&kubeconfig, "user", &context["user"]);
 
     let references = [
         &cluster["certificate-authority"],
@@ -36,18 +36,23 @@ pub fn kubeconfig_files(path: &Path, text: &str) -> Vec<String> {
         &user["tokenFile"],
     ];
     let files = references.into_iter().filter_map(Value::as_str);
-    files.filter_map(|file| in_pki(&path.with_file_name(file))).collect()
+    // A relative path starts at the kubeconfig's directory.
+    files.filter_map(|file| path_in_pki(&path.with_file_name(file))).collect()
 }
 
-/// A kubeconfig's context, cluster or user; null if there is none of that name.
-fn entry<'a>(kubeconfig: &'a Value, kind: &str, name: &Value) -> &'a Value {
-    let mut entries = kubeconfig[format!("{kind}s")].as_array().into_iter().flatten();
-    entries.find(|entry| entry["name"] == *name).map_or(&Value::Null, |entry| &entry[kind])
+/// Finds a kubeconfig's context, cluster or user by name, and returns its settings; null if there is none. `kind` is
+/// the singular: the list `users`, for example, has entries of the form `{name: .., user: {..}}`.
+fn find_named_entry<'a>(kubeconfig: &'a Value, kind: &str, name: &Value) -> &'a Value {
+    let Some(entries) = kubeconfig[format!("{kind}s")].as_array() else { return &Value::Null };
+    match entries.iter().find(|entry| entry["name"] == *name) {
+        Some(entry) => &entry[kind],
+        None => &Value::Null,
+    }
 }
 
 /// Resolves `.` and `..` in a path, and returns the result if it is inside [`PKI`], the host's directory of Kubernetes
 /// certificates.
-fn in_pki(path: &Path) -> Option<String> {
+fn path_in_pki(path: &Path) -> Option<String> {
     let mut clean = PathBuf::new();
     for component in path.components() {
         if component == Component::ParentDir {
@@ -62,14 +67,15 @@ fn in_pki(path: &Path) -> Option<String> {
 /// Adds read-only mounts of the host's `paths` to a Pod or DaemonSet. A directory's path ends with a slash.
 pub fn mount_host_paths(object: &mut Value, paths: &[String]) {
     match object["kind"].as_str() {
-        Some("Pod") => mount(&mut object["spec"], paths),
-        Some("DaemonSet") => mount(&mut object["spec"]["template"]["spec"], paths),
+        Some("Pod") => mount_in_spec(&mut object["spec"], paths),
+        Some("DaemonSet") => mount_in_spec(&mut object["spec"]["template"]["spec"], paths),
         _ => {}
     }
 }
 
-/// Adds read-only mounts of the host's `paths` to a Pod spec, unless it has them already.
-pub(super) fn mount(spec: &mut Value, paths: &[String]) {
+/// Adds read-only mounts of the host's `paths` to a Pod spec with one container, unless it can see them already. A
+/// directory's path ends with a slash.
+pub(super) fn mount_in_spec(spec: &mut Value, paths: &[String]) {
     if paths.is_empty() {
         return;
     }
@@ -77,26 +83,32 @@ pub(super) fn mount(spec: &mut Value, paths: &[String]) {
     let mut volumes = spec["volumes"].as_array().cloned().unwrap_or_default();
     let mut mounts = spec["containers"][0]["volumeMounts"].as_array().cloned().unwrap_or_default();
     for path in paths {
-        if is_mounted(Path::new(path), &mounts) {
-            continue;
+        if !is_mounted(Path::new(path), &mounts) {
+            add_mount(path, &mut volumes, &mut mounts);
         }
-        if in_pki(Path::new(path)).is_some() {
-            // A directory replaces the mounts of its files, which would not follow a renewal by rename.
-            mounts.retain(|mount| !mount_point(mount).starts_with(path));
-            make_mask_writable(&mut volumes, &mut mounts);
-        }
-
-        // With a type, the kubelet waits for a missing file. The runtime would create a directory in its place.
-        let kind = if path.ends_with('/') { "Directory" } else { "File" };
-        let name = format!("host-{}", volumes.len());
-        volumes.push(json!({ "name": name, "hostPath": { "path": path, "type": kind } }));
-        mounts.push(json!({ "name": name, "mountPath": path, "readOnly": true }));
     }
 
-    // The volumes of replaced mounts are no longer needed.
+    // A directory's mount may have replaced the mounts of files in it. Their volumes are no longer needed.
     volumes.retain(|volume| mounts.iter().any(|mount| mount["name"] == volume["name"]));
     spec["volumes"] = volumes.into();
     spec["containers"][0]["volumeMounts"] = mounts.into();
+}
+
+/// Adds a `hostPath` volume for `path`, and a read-only mount of it at the same path in the container. A path inside
+/// [`PKI`], which an empty volume hides from the Pod, is mounted on top of that volume.
+fn add_mount(path: &str, volumes: &mut Vec<Value>, mounts: &mut Vec<Value>) {
+    if path_in_pki(Path::new(path)).is_some() {
+        // A directory replaces the mounts of single files in it. Those would keep showing the old file when a
+        // certificate is renewed by renaming a new one over it.
+        mounts.retain(|mount| !mount_point(mount).starts_with(path));
+        make_mask_writable(volumes, mounts);
+    }
+
+    // With a type, the kubelet waits for a missing file. Otherwise the runtime would create a directory there.
+    let kind = if path.ends_with('/') { "Directory" } else { "File" };
+    let name = format!("host-{}", volumes.len());
+    volumes.push(json!({ "name": name, "hostPath": { "path": path, "type": kind } }));
+    mounts.push(json!({ "name": name, "mountPath": path, "readOnly": true }));
 }
 
 fn mount_point(mount: &Value) -> &Path {
@@ -105,20 +117,20 @@ fn mount_point(mount: &Value) -> &Path {
 
 /// Whether the Pod can already see `path` through one of its `mounts`.
 ///
-/// An empty volume hides the [`PKI`] directory. A mount of a parent directory therefore counts only if its mount point
-/// is inside `PKI`, on top of that volume.
+/// An empty volume hides [`PKI`], the host's directory of Kubernetes certificates. The mount of a parent directory
+/// therefore counts only if its mount point is inside `PKI`, on top of that volume.
 fn is_mounted(path: &Path, mounts: &[Value]) -> bool {
     mounts
         .iter()
         .map(mount_point)
-        .any(|point| path == point || (path.starts_with(point) && in_pki(point).is_some()))
+        .any(|point| path == point || (path.starts_with(point) && path_in_pki(point).is_some()))
 }
 
-/// Replaces the read-only volume that hides [`PKI`] with a writable `emptyDir`, so that the container runtime can
-/// create mount points for single files in it.
+/// Replaces the mask, the read-only volume that hides the host's certificates in [`PKI`], with a writable `emptyDir`.
+/// The container runtime can then create mount points for single files in it.
 ///
-/// The read-only volume also makes the kubelet create `PKI` on the host. That is no longer needed: the Pod now mounts a
-/// file from that directory, and does not start until the file exists.
+/// The read-only volume also makes the kubelet create a missing `PKI` on the host. A Pod that mounts a file from there
+/// does not need that, because it does not start until the file exists.
 fn make_mask_writable(volumes: &mut [Value], mounts: &mut [Value]) {
     if let Some(volume) = volumes.iter_mut().find(|volume| volume["name"] == PKI_MASK_VOLUME) {
         *volume = json!({ "name": PKI_MASK_VOLUME, "emptyDir": {} });

@@ -6,8 +6,10 @@ pub const DEFAULT_IMAGE: &str = match option_env!("KUBE_VIP_PUBLISHED_IMAGE") {
     None => concat!("kube-vip:", env!("CARGO_PKG_VERSION")),
 };
 
-/// Adds the default registry and this version's tag if missing, like Go kube-vip: `foo/bar` becomes
-/// `index.docker.io/foo/bar:0.1.0`.
+const DOCKER_HUB: &str = "index.docker.io";
+
+/// Completes an image name like Go kube-vip, with the default registry and this version's tag if they are missing:
+/// `foo/bar` becomes `index.docker.io/foo/bar:0.1.0`. [`DEFAULT_IMAGE`] is returned unchanged.
 ///
 /// # Errors
 /// The image name is invalid.
@@ -22,18 +24,24 @@ pub fn image(name: &str) -> anyhow::Result<String> {
         "--image: {name:?} is invalid: expected an image, e.g. registry.local/kube-vip:v1"
     );
 
-    // The first component is a registry if it has a dot or a port.
-    let (registry, path) = match name.split_once('/') {
-        Some((first, path)) if first.contains(['.', ':']) || first == "localhost" => (first, path),
-        _ => ("index.docker.io", name),
-    };
-    let registry = if registry == "docker.io" { "index.docker.io" } else { registry };
-
-    let is_official = registry == "index.docker.io" && !path.contains('/');
+    // Docker Hub keeps its official images, whose names have no user part, under `library/`.
+    let (registry, path) = split_registry(name);
+    let is_official = registry == DOCKER_HUB && !path.contains('/');
     let library = if is_official { "library/" } else { "" };
-    let version = concat!(":", env!("CARGO_PKG_VERSION"));
-    let tag = if path.contains([':', '@']) { "" } else { version };
+
+    let has_tag_or_digest = path.contains([':', '@']);
+    let tag = if has_tag_or_digest { "" } else { concat!(":", env!("CARGO_PKG_VERSION")) };
     Ok(format!("{registry}/{library}{path}{tag}"))
+}
+
+/// Splits an image name into its registry, which defaults to Docker Hub, and the rest. The first component names a
+/// registry if it has a dot or a port, or is `localhost`.
+fn split_registry(name: &str) -> (&str, &str) {
+    match name.split_once('/') {
+        Some(("docker.io", path)) => (DOCKER_HUB, path),
+        Some((first, path)) if first.contains(['.', ':']) || first == "localhost" => (first, path),
+        _ => (DOCKER_HUB, name),
+    }
 }
 
 #[cfg(test)]

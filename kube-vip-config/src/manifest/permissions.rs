@@ -10,11 +10,16 @@ use super::rbac::Feature;
 use super::{is_raft, namespace};
 use crate::settings::{Settings, Takeover};
 
+/// The `apiGroups` of a rule for core resources, such as Services, Nodes and Pods.
+pub(super) const CORE_API: &[&str] = &[""];
+/// The `apiGroups` of a rule for Leases.
+const COORDINATION_API: &[&str] = &["coordination.k8s.io"];
+
 /// The Lease that the unnamed installation's allocator shares with kube-vip-cloud-provider.
-const POOLS_LEASE: &str = "kube-system/kube-vip-cloud-controller";
+const CLOUD_PROVIDER_LEASE: &str = "kube-system/kube-vip-cloud-controller";
 
 /// With any of these, Services have Leases of their own, whose names no role can list.
-pub(super) const PER_SERVICE_LEASES: [&str; 4] =
+pub(super) const PER_SERVICE_LEASE_SETTINGS: [&str; 4] =
     ["svc_election", "per_service_election_on_demand", "metallb_enable", "vip_wireguard"];
 
 /// Whether roles include what agents can do without.
@@ -29,7 +34,7 @@ pub(super) enum PermissionSet<'a> {
 
 /// The agent's functions that need RBAC permissions. Without `cp_enable` or `svc_enable`, both uses are assumed.
 struct Requirements {
-    services: bool,
+    serves_services: bool,
     /// The agent discovers peers from Nodes, and annotates its own.
     discovers_peers: bool,
     labels_node: bool,
@@ -47,35 +52,40 @@ impl Requirements {
         let is_on = |name| settings.is_on(name);
         // If the settings enable neither the control plane's VIP nor Services, the roles must allow both.
         let is_use_unknown = !is_on("cp_enable") && !is_on("svc_enable");
+
+        let discovers_peers = is_on("svc_enable")
+            || is_on("lb_enable")
+            || is_on("vip_wireguard")
+            || is_raft(settings);
+        // Agents that may be replacing those of Go kube-vip do not look for other load balancers' Pods at every start.
+        let looks_for_pods = settings.takeover() != Takeover::Implied;
+        let has_per_service_leases =
+            is_on("svc_enable") && PER_SERVICE_LEASE_SETTINGS.into_iter().any(is_on);
+
         Self {
-            services: is_use_unknown || is_on("svc_enable"),
-            discovers_peers: is_use_unknown
-                || is_on("svc_enable")
-                || is_on("lb_enable")
-                || is_on("vip_wireguard")
-                || is_raft(settings),
+            serves_services: is_use_unknown || is_on("svc_enable"),
+            discovers_peers: is_use_unknown || discovers_peers,
             announces_routes: is_on("bgp_enable") || is_on("vip_routingtable"),
-            looks_for_pods: is_use_unknown || settings.takeover() != Takeover::Implied,
+            looks_for_pods: is_use_unknown || looks_for_pods,
             labels_node: is_use_unknown || is_on("enable_node_labeling"),
-            has_per_service_leases: is_use_unknown
-                || (is_on("svc_enable") && PER_SERVICE_LEASES.into_iter().any(is_on)),
+            has_per_service_leases: is_use_unknown || has_per_service_leases,
         }
     }
 }
 
 /// The RBAC rules of the agent's main role: for Services, cluster-wide resources and Leases. With `is_namespaced`, they
 /// are for a Role, and omit cluster-scoped resources.
-pub(super) fn rules(
+pub(super) fn main_role_rules(
     settings: &Settings,
     is_namespaced: bool,
     permission_set: PermissionSet<'_>,
 ) -> Vec<Value> {
     let needs = Requirements::of(settings);
     let mut rules = Vec::new();
-    if needs.services {
+    if needs.serves_services {
         rules.extend([
-            rule(&[""], &["services"], &["get", "list", "watch"]),
-            rule(&[""], &["services/status"], &["update"]),
+            rule(CORE_API, &["services"], &["get", "list", "watch"]),
+            rule(CORE_API, &["services/status"], &["update"]),
             rule(&["discovery.k8s.io"], &["endpointslices"], &["list", "watch"]),
         ]);
     }
@@ -85,16 +95,21 @@ pub(super) fn rules(
     }
 
     if needs.has_per_service_leases || is_namespaced {
-        rules.push(rule(LEASES, &["leases"], &["get", "list", "watch", "create", "update"]));
-    } else if needs.services {
-        // Other agents, with `svc_election`, may still hold a Service's own Lease, so those must be readable. The API
-        // server gives the priority of leader election only to `get` requests.
-        rules.push(rule(LEASES, &["leases"], &["get", "list"]));
+        rules.push(rule(
+            COORDINATION_API,
+            &["leases"],
+            &["get", "list", "watch", "create", "update"],
+        ));
+    } else if needs.serves_services {
+        // Other agents may run with `svc_election` and hold a Lease for each Service, so all Leases must be readable.
+        // `list` is not enough: the API server gives its high priority for leader election only to `get` requests.
+        rules.push(rule(COORDINATION_API, &["leases"], &["get", "list"]));
     }
     rules
 }
 
-/// The rules that only a ClusterRole can grant.
+/// The RBAC rules that only a ClusterRole can grant: for Nodes, Namespaces, Service CIDRs, the Pods of all namespaces,
+/// and the API servers' endpoints. Each is included only if the agent `needs` it.
 fn cluster_rules(
     settings: &Settings,
     needs: &Requirements,
@@ -109,19 +124,20 @@ fn cluster_rules(
         if needs.discovers_peers || needs.announces_routes {
             verbs.push("watch");
         }
-        rules.push(rule(&[""], &["nodes"], &verbs));
+        rules.push(rule(CORE_API, &["nodes"], &verbs));
     }
 
-    if needs.services {
-        rules.push(rule(&[""], &["namespaces"], &["list", "watch"]));
+    if needs.serves_services {
+        rules.push(rule(CORE_API, &["namespaces"], &["list", "watch"]));
         rules.push(rule(&["networking.k8s.io"], &["servicecidrs"], &["list", "watch"]));
         if needs.looks_for_pods && permission_set == PermissionSet::Usual {
-            rules.push(rule(&[""], &["pods"], &["list"]));
+            rules.push(rule(CORE_API, &["pods"], &["list"]));
         }
     }
 
     let may_serve_control_plane = settings.is_on("cp_enable") || !settings.is_on("svc_enable");
     if settings.is_on("vip_wireguard") && may_serve_control_plane {
+        // The EndpointSlice `kubernetes` lists the API servers.
         let mut api_servers = rule(&["discovery.k8s.io"], &["endpointslices"], &["get"]);
         api_servers["resourceNames"] = json!(["kubernetes"]);
         rules.push(api_servers);
@@ -129,98 +145,97 @@ fn cluster_rules(
     rules
 }
 
-/// The additional RBAC rules for optional features, and for reading MetalLB's resources.
-pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Value> {
+/// The additional RBAC rules for optional features, and for MetalLB's resources if the agent reads those.
+pub(super) fn feature_rules(settings: &Settings, features: &[Feature]) -> Vec<Value> {
     let mut rules = Vec::new();
     for feature in features {
         match feature {
             Feature::Events => {
                 rules.push(rule(&["events.k8s.io"], &["events"], &["create", "patch"]));
             }
-            Feature::Egress => rules.push(rule(&[""], &["pods"], &["list", "watch"])),
+            Feature::Egress => rules.push(rule(CORE_API, &["pods"], &["list", "watch"])),
             Feature::Pools => {
-                let mut read = rule(&[""], &["configmaps"], &["list", "watch"]);
-                read["resourceNames"] = json!([settings.text("KUBEVIP_CONFIG_MAP")]);
-                rules.extend([read, rule(&[""], &["services"], &["patch"])]);
+                let mut read_pools = rule(CORE_API, &["configmaps"], &["list", "watch"]);
+                read_pools["resourceNames"] = json!([settings.text("KUBEVIP_CONFIG_MAP")]);
+                rules.extend([read_pools, rule(CORE_API, &["services"], &["patch"])]);
             }
-            // Granted by a separate Role.
+            // A separate Role lets the agent read Raft's Secret.
             Feature::Raft => {}
         }
     }
 
     if settings.is_on("metallb_enable") {
-        // These rules are not in a Role in MetalLB's namespace. That would be deleted with the namespace, and the
-        // agents could then not notice that MetalLB's speakers have gone.
-        let mut crds = rule(&["apiextensions.k8s.io"], &["customresourcedefinitions"], &["list"]);
-        crds["resourceNames"] =
-            json!(METALLB_RESOURCES.map(|resource| format!("{resource}.metallb.io")));
-        rules.extend([
-            rule(&["metallb.io"], &METALLB_RESOURCES, &["list", "watch"]),
-            rule(&["metallb.io"], &["ipaddresspools/status"], &["patch"]),
-            crds,
-        ]);
+        // A Role in MetalLB's namespace would not do. It would be deleted with that namespace, and the agents could
+        // then not notice that MetalLB's speakers have gone.
+        rules.extend(metallb_rules());
     }
     rules
 }
 
-const LEASES: &[&str] = &["coordination.k8s.io"];
+/// The RBAC rules for reading MetalLB's resources and their definitions, and for writing the status of its pools.
+fn metallb_rules() -> [Value; 3] {
+    let mut list_crds = rule(&["apiextensions.k8s.io"], &["customresourcedefinitions"], &["list"]);
+    list_crds["resourceNames"] =
+        json!(METALLB_RESOURCES.map(|resource| format!("{resource}.metallb.io")));
+    [
+        rule(&["metallb.io"], &METALLB_RESOURCES, &["list", "watch"]),
+        rule(&["metallb.io"], &["ipaddresspools/status"], &["patch"]),
+        list_crds,
+    ]
+}
 
-/// Rules by namespace that allow updating only the named Leases. Write access to all Leases would include those of
-/// controllers and nodes.
-pub(super) fn leases(
+/// The RBAC rules for the agents' Leases, by namespace. They allow updating only the Leases that kube-vip uses, because
+/// write access to all would include those of controllers and nodes.
+pub(super) fn lease_rules_by_namespace(
     settings: &Settings,
     features: &[Feature],
     permission_set: PermissionSet<'_>,
 ) -> BTreeMap<String, Vec<Value>> {
-    // The main role then allows all Leases already.
+    // If Services have Leases of their own, the agent's main role allows all Leases already.
     if Requirements::of(settings).has_per_service_leases {
         return BTreeMap::new();
     }
 
+    let default_namespace = namespace(settings);
     let leases = lease_names(settings, features, permission_set);
-    let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut names_by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for lease in &leases {
-        let (namespace, name) = lease.split_once('/').unwrap_or((namespace(settings), lease));
-        by_namespace.entry(namespace).or_default().push(name);
+        let (namespace, name) = lease.split_once('/').unwrap_or((default_namespace, lease));
+        names_by_namespace.entry(namespace).or_default().push(name);
     }
 
     let mut rules = BTreeMap::new();
-    for (namespace, names) in by_namespace {
+    for (namespace, names) in names_by_namespace {
         // RBAC cannot limit `create` by name.
-        let read = rule(LEASES, &["leases"], &["get", "list", "watch", "create"]);
-        let mut update = rule(LEASES, &["leases"], &["update"]);
+        let read_and_create =
+            rule(COORDINATION_API, &["leases"], &["get", "list", "watch", "create"]);
+        let mut update = rule(COORDINATION_API, &["leases"], &["update"]);
         update["resourceNames"] = json!(names);
-        rules.insert(namespace.to_owned(), vec![read, update]);
+        rules.insert(namespace.to_owned(), vec![read_and_create, update]);
     }
     rules
 }
 
-/// The Leases that agents write with these settings, as `NAME` or `NAMESPACE/NAME`. Some serve for leader election, and
-/// the "stores" hold state that the agents share.
+/// The Leases that agents write with these settings, as `NAME` or `NAMESPACE/NAME`. Some serve for leader election. The
+/// others are stores, in which the agents keep shared records.
 fn lease_names(
     settings: &Settings,
     features: &[Feature],
     permission_set: PermissionSet<'_>,
 ) -> Vec<String> {
     let installation = settings.installation();
-    let is_unnamed = installation.name().is_none();
     let has_services = settings.is_on("svc_enable");
 
     let mut names = Vec::new();
     if settings.is_on("cp_enable") && !is_raft(settings) {
         names.push(settings.text("vip_leasename").to_owned());
     }
-
     if has_services {
-        names.extend(service_leases(settings.text("svc_leasename"), settings, permission_set));
-        if is_unnamed {
-            names.extend(service_leases(&installation.services_lease(), settings, permission_set));
-        }
-        names.push(installation.store(REGISTRY));
-        names.extend(SERVICE_STORES.iter().map(|(store, _)| installation.store(store)));
+        names.extend(service_lease_names(settings, permission_set));
     }
 
-    if has_services || (settings.is_on("vip_ddns") && !is_raft(settings)) {
+    let stores_dhcp_leases = has_services || (settings.is_on("vip_ddns") && !is_raft(settings));
+    if stores_dhcp_leases {
         names.push(installation.store(DHCP_STORE));
     }
     if features.contains(&Feature::Egress) {
@@ -228,8 +243,9 @@ fn lease_names(
     }
 
     if features.contains(&Feature::Pools) {
-        if is_unnamed {
-            names.push(POOLS_LEASE.to_owned());
+        // Without `svc_installation`, the address allocator shares its election with kube-vip-cloud-provider.
+        if installation.name().is_none() {
+            names.push(CLOUD_PROVIDER_LEASE.to_owned());
         }
         names.push(format!("kube-system/{}", installation.allocator_lease()));
         names.push(installation.store(POOLS_STORE));
@@ -237,19 +253,40 @@ fn lease_names(
     names
 }
 
-/// The names of the Leases that elect the owners of Service VIPs: `first`, the numbered ones if `svc_leases` asks for
-/// several, and for narrow roles one per address pool.
-fn service_leases(
-    first: &str,
+/// The Leases that every agent for Services may write: those that elect the owners of VIPs, the registry of addresses,
+/// and the other stores of shared records.
+fn service_lease_names(settings: &Settings, permission_set: PermissionSet<'_>) -> Vec<String> {
+    let installation = settings.installation();
+
+    let mut names = election_lease_names(settings.text("svc_leasename"), settings, permission_set);
+    // An installation without a name moves to a Lease of its own while another load balancer holds the usual one. A
+    // named installation has its own Lease as the default of `svc_leasename`.
+    if installation.name().is_none() {
+        names.extend(election_lease_names(
+            &installation.services_lease(),
+            settings,
+            permission_set,
+        ));
+    }
+
+    names.push(installation.store(REGISTRY));
+    names.extend(SERVICE_STORES.iter().map(|(store, _)| installation.store(store)));
+    names
+}
+
+/// The names of the Leases that elect the owners of Service VIPs: `main_lease`, the numbered ones if `svc_leases` asks
+/// for several, and one per address pool if the roles are to be narrow.
+fn election_lease_names(
+    main_lease: &str,
     settings: &Settings,
     permission_set: PermissionSet<'_>,
 ) -> Vec<String> {
     let count: u32 = settings.number("svc_leases");
 
-    let mut names = vec![first.to_owned()];
-    names.extend((2..=count).map(|index| format!("{first}-{index}-of-{count}")));
+    let mut names = vec![main_lease.to_owned()];
+    names.extend((2..=count).map(|index| format!("{main_lease}-{index}-of-{count}")));
     if let PermissionSet::Narrow { pools } = permission_set {
-        names.extend(pools.iter().map(|pool| format!("{first}-pool-{pool}")));
+        names.extend(pools.iter().map(|pool| format!("{main_lease}-pool-{pool}")));
     }
     names
 }
@@ -260,14 +297,14 @@ pub(super) fn rule(groups: &[&str], resources: &[&str], verbs: &[&str]) -> Value
 
 /// Go kube-vip's RBAC rules, most of which this agent does not need.
 pub(super) fn go_kube_vip_rules(is_namespaced: bool) -> Vec<Value> {
-    let change = ["list", "get", "watch", "update"];
+    let read_and_update = ["list", "get", "watch", "update"];
     let mut rules = vec![
-        rule(&[""], &["services/status"], &["update"]),
-        rule(&[""], &["services", "endpoints"], &change),
-        rule(&[""], &["nodes"], &["list", "get", "watch", "update", "patch"]),
-        rule(LEASES, &["leases"], &["list", "get", "watch", "update", "create"]),
-        rule(&["discovery.k8s.io"], &["endpointslices"], &change),
-        rule(&[""], &["pods"], &["list"]),
+        rule(CORE_API, &["services/status"], &["update"]),
+        rule(CORE_API, &["services", "endpoints"], &read_and_update),
+        rule(CORE_API, &["nodes"], &["list", "get", "watch", "update", "patch"]),
+        rule(COORDINATION_API, &["leases"], &["list", "get", "watch", "update", "create"]),
+        rule(&["discovery.k8s.io"], &["endpointslices"], &read_and_update),
+        rule(CORE_API, &["pods"], &["list"]),
     ];
     if !is_namespaced {
         // `ServiceCIDR` objects are cluster-scoped.

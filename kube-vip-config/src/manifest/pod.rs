@@ -9,8 +9,8 @@ use crate::instance;
 use crate::settings::Settings;
 
 /// kubeadm's configuration directory.
-const KUBERNETES: &str = "/etc/kubernetes";
-const KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
+const KUBERNETES_DIR: &str = "/etc/kubernetes";
+const DEFAULT_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 
 /// Manifest options that are not agent settings.
 #[derive(Clone, Debug)]
@@ -29,13 +29,14 @@ pub struct Options {
 pub fn pod(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
     let name = object_name(settings, NAME);
     let mut metadata = json!({ "name": name, "namespace": namespace(settings) });
-    annotate(&mut metadata, options);
+    add_apparmor_annotation(&mut metadata, options);
 
-    let mut spec = spec(settings, options)?;
+    let mut spec = pod_spec(settings, options)?;
     if options.bpf && !options.in_cluster {
-        // Only the kubelet reads a static Pod, and it ignores fields that it does not know.
-        spec["containers"][0]["securityContext"]["appArmorProfile"] =
-            json!({ "type": "Unconfined" });
+        // API servers before 1.30 reject this field. It is safe in a static Pod, because only the kubelet reads that,
+        // and it ignores fields that it does not know.
+        let container = &mut spec["containers"][0];
+        container["securityContext"]["appArmorProfile"] = json!({ "type": "Unconfined" });
     }
 
     Ok(json!({
@@ -54,35 +55,24 @@ const NAME: &str = "kube-vip";
 ///
 /// An annotation is used because API servers before 1.30 reject the field `appArmorProfile`. Later ones derive the
 /// field from it.
-pub(super) fn annotate(metadata: &mut Value, options: &Options) {
+pub(super) fn add_apparmor_annotation(metadata: &mut Value, options: &Options) {
     if options.bpf {
         let profile = format!("container.apparmor.security.beta.kubernetes.io/{NAME}");
         metadata["annotations"] = json!({ profile: "unconfined" });
     }
 }
 
-/// The Pod spec that the static Pod and the DaemonSet share.
-pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
+/// The Pod spec that the static Pod and the DaemonSet share. With `in_cluster`, the agent authenticates with a service
+/// account; otherwise it uses the host's kubeconfig and certificates.
+pub(super) fn pod_spec(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
     let volumes = volumes(settings, options);
-    let mut container = json!({
-        "args": arguments(settings),
-        "env": environment(settings, options),
-        "image": image(&options.image)?,
-        "imagePullPolicy": "IfNotPresent",
-        "name": NAME,
-        "resources": {},
-        "securityContext": security(settings, options.bpf),
-    });
-    if options.bpf {
-        container["livenessProbe"] = liveness(settings);
-        container["resources"] = resources(settings);
-    }
+    let mut container = agent_container(settings, options)?;
 
     let mut spec = json!({ "hostNetwork": true });
     if options.in_cluster {
         spec["serviceAccountName"] = json!(object_name(settings, NAME));
     } else {
-        // The API server's certificate is valid for this name.
+        // The agent reaches the host's API server by this name, for which its certificate is valid.
         spec["hostAliases"] = json!([{ "hostnames": ["kubernetes"], "ip": "127.0.0.1" }]);
     }
 
@@ -93,9 +83,29 @@ pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Val
     spec["containers"] = json!([container]);
 
     if !options.in_cluster {
-        host_files::mount(&mut spec, &host_files::settings_files(settings));
+        let certificate_files = host_files::settings_files(settings);
+        host_files::mount_in_spec(&mut spec, &certificate_files);
     }
     Ok(spec)
+}
+
+/// The agent's container, without its volume mounts. Fails if the image name is invalid.
+fn agent_container(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
+    let mut container = json!({
+        "args": arguments(settings),
+        "env": environment(settings, options),
+        "image": image(&options.image)?,
+        "imagePullPolicy": "IfNotPresent",
+        "name": NAME,
+        "resources": {},
+        "securityContext": security_context(settings, options),
+    });
+
+    if options.bpf {
+        container["livenessProbe"] = liveness_probe(settings);
+        container["resources"] = resources(settings);
+    }
+    Ok(container)
 }
 
 /// The container's resource requests and limits.
@@ -110,7 +120,7 @@ fn resources(settings: &Settings) -> Value {
 
 /// The container's liveness probe, which asks the agent over its Unix socket. A TCP port on the host is avoided,
 /// because it might belong to another process, or be flooded to force a restart.
-fn liveness(settings: &Settings) -> Value {
+fn liveness_probe(settings: &Settings) -> Value {
     let instance = instance::file_name(settings.instance());
     json!({
         "exec": { "command": ["/kube-vip", "status", "--alive", "--instance", instance] },
@@ -123,16 +133,16 @@ fn liveness(settings: &Settings) -> Value {
 /// A `hostPath` volume and its mount.
 struct Volume<'a> {
     name: &'a str,
-    host: &'a str,
-    path: &'a str,
+    host_path: &'a str,
+    mount_path: &'a str,
     /// The `hostPath` type; `None` skips the kubelet's check.
     kind: Option<&'a str>,
     read_only: bool,
 }
 
 impl<'a> Volume<'a> {
-    fn new(name: &'a str, host: &'a str, path: &'a str) -> Self {
-        Self { name, host, path, kind: None, read_only: false }
+    fn new(name: &'a str, host_path: &'a str, mount_path: &'a str) -> Self {
+        Self { name, host_path, mount_path, kind: None, read_only: false }
     }
 
     fn read_only(self) -> Self {
@@ -144,7 +154,7 @@ impl<'a> Volume<'a> {
     }
 
     fn mount(&self) -> Value {
-        let mut mount = json!({ "mountPath": self.path, "name": self.name });
+        let mut mount = json!({ "mountPath": self.mount_path, "name": self.name });
         if self.read_only {
             mount["readOnly"] = json!(true);
         }
@@ -152,7 +162,7 @@ impl<'a> Volume<'a> {
     }
 
     fn source(&self) -> Value {
-        let mut source = json!({ "hostPath": { "path": self.host }, "name": self.name });
+        let mut source = json!({ "hostPath": { "path": self.host_path }, "name": self.name });
         if let Some(kind) = self.kind {
             source["hostPath"]["type"] = json!(kind);
         }
@@ -164,17 +174,7 @@ impl<'a> Volume<'a> {
 fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
     let mut volumes = Vec::new();
     if !options.in_cluster {
-        let kubeconfig = settings.text("k8s_config_file");
-        if kubeconfig == KUBECONFIG {
-            // Mount the directory: the runtime would create a missing file as a directory, and kubeadm may replace
-            // the file.
-            volumes.push(Volume::new("kubeconfig", KUBERNETES, KUBERNETES).read_only());
-            volumes.push(
-                Volume::new(PKI_MASK_VOLUME, MASK_SOURCE, PKI).read_only().created_if_missing(),
-            );
-        } else {
-            volumes.push(Volume::new("kubeconfig", kubeconfig, KUBECONFIG).read_only());
-        }
+        volumes.extend(kubeconfig_volumes(settings.text("k8s_config_file")));
     }
 
     if options.bpf {
@@ -193,20 +193,38 @@ fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
     volumes
 }
 
-/// The container's `securityContext`. `bpf` allows it to load eBPF programs.
-fn security(settings: &Settings, bpf: bool) -> Value {
-    // Go kube-vip sets sysctls in masquerade mode.
-    if !bpf && settings.text("lb_fwdmethod") == "masquerade" {
+/// The volumes that show the host's `kubeconfig` to the Pod, at the default path.
+fn kubeconfig_volumes(kubeconfig: &str) -> Vec<Volume<'_>> {
+    if kubeconfig != DEFAULT_KUBECONFIG {
+        return vec![Volume::new("kubeconfig", kubeconfig, DEFAULT_KUBECONFIG).read_only()];
+    }
+
+    // Mount the whole directory: the runtime would create a missing file as a directory, and kubeadm may replace the
+    // file. An empty directory on top of `pki` hides the cluster's private keys, which are in there too.
+    vec![
+        Volume::new("kubeconfig", KUBERNETES_DIR, KUBERNETES_DIR).read_only(),
+        Volume::new(PKI_MASK_VOLUME, MASK_SOURCE, PKI).read_only().created_if_missing(),
+    ]
+}
+
+/// The container's `securityContext`: the capabilities for networking and, with `options.bpf`, what it takes to load
+/// eBPF programs.
+fn security_context(settings: &Settings, options: &Options) -> Value {
+    // A manifest without eBPF imitates that of Go kube-vip, which needs privileges to set sysctls in masquerade mode.
+    if !options.bpf && settings.text("lb_fwdmethod") == "masquerade" {
         return json!({ "privileged": true });
     }
 
-    let more = if bpf { capabilities::FOR_PROGRAMS } else { &[] };
-    let add: Vec<&str> = capabilities::ALWAYS.iter().chain(more).copied().collect();
-    let mut security = json!({ "capabilities": { "add": add, "drop": ["ALL"] } });
-    if bpf {
-        // The default SELinux policy forbids loading and pinning programs. Other hosts ignore this field.
-        security["seLinuxOptions"] = json!({ "level": "s0", "type": "spc_t" });
-        security["readOnlyRootFilesystem"] = json!(true);
+    let mut added = capabilities::ALWAYS.to_vec();
+    if options.bpf {
+        added.extend_from_slice(capabilities::FOR_PROGRAMS);
     }
-    security
+
+    let mut context = json!({ "capabilities": { "add": added, "drop": ["ALL"] } });
+    if options.bpf {
+        // The default SELinux policy forbids loading and pinning programs. Hosts without SELinux ignore this field.
+        context["seLinuxOptions"] = json!({ "level": "s0", "type": "spc_t" });
+        context["readOnlyRootFilesystem"] = json!(true);
+    }
+    context
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::permissions::{self, PermissionSet, rule};
+use super::permissions::{self, CORE_API, PermissionSet, rule};
 use super::{namespace, object_name};
 use crate::settings::Settings;
 
@@ -35,34 +35,36 @@ pub enum Feature {
 
 /// Builds the service account, its role and binding, and additional Roles for Leases and Secrets.
 pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
-    for_account(&object_name(settings, "kube-vip"), settings, rbac, PermissionSet::Usual)
+    account_with_roles(&object_name(settings, "kube-vip"), settings, rbac, PermissionSet::Usual)
 }
 
 /// Builds the service account `name`, and its roles and bindings, which are named after it.
-pub(super) fn for_account(
+pub(super) fn account_with_roles(
     name: &str,
     settings: &Settings,
     rbac: &Rbac,
     permission_set: PermissionSet<'_>,
 ) -> Vec<Value> {
     let account = Account { name, namespace: namespace(settings) };
-    let features = with_implied(settings, &rbac.features);
+    let features = with_implied_features(settings, &rbac.features);
 
     let is_for_go_kube_vip = rbac.of_old;
     let is_namespaced = rbac.role;
     let mut rules = if is_for_go_kube_vip {
         permissions::go_kube_vip_rules(is_namespaced)
     } else {
-        permissions::rules(settings, is_namespaced, permission_set)
+        permissions::main_role_rules(settings, is_namespaced, permission_set)
     };
-    rules.extend(permissions::of_features(settings, &features));
+    rules.extend(permissions::feature_rules(settings, &features));
 
     let mut documents = vec![account.object()];
     documents.extend(account.main_role(rbac, &rules));
     // A namespaced role and Go kube-vip's role include the rules for Leases. Otherwise those get Roles of their own.
     if !is_namespaced && !is_for_go_kube_vip {
-        for (namespace, rules) in permissions::leases(settings, &features, permission_set) {
-            documents.extend(account.role("leases", &namespace, &rules));
+        let lease_rules =
+            permissions::lease_rules_by_namespace(settings, &features, permission_set);
+        for (namespace, rules) in lease_rules {
+            documents.extend(account.extra_role("leases", &namespace, &rules));
         }
     }
     documents.extend(secret_roles(&account, settings, &features));
@@ -70,7 +72,7 @@ pub(super) fn for_account(
 }
 
 /// Returns the `requested` RBAC features, plus those that the settings need anyway.
-fn with_implied(settings: &Settings, requested: &[Feature]) -> Vec<Feature> {
+fn with_implied_features(settings: &Settings, requested: &[Feature]) -> Vec<Feature> {
     let reads_secret = super::is_raft(settings) && !settings.text("vip_secretname").is_empty();
     let reads_metallb = settings.is_on("metallb_enable");
 
@@ -100,14 +102,18 @@ fn secret_roles(account: &Account<'_>, settings: &Settings, features: &[Feature]
         documents.extend(account.secret_role("secret", name, &["get"]));
     }
 
-    let routers = settings.text("bgp_secretname");
-    if !routers.is_empty() {
-        documents.extend(account.secret_role("routers", routers, &["list", "watch"]));
+    let bgp_secret = settings.text("bgp_secretname");
+    if !bgp_secret.is_empty() {
+        documents.extend(account.secret_role("routers", bgp_secret, &["list", "watch"]));
     }
 
     if settings.is_on("metallb_enable") {
-        let passwords = [rule(&[""], &["secrets"], &["list", "watch"])];
-        documents.extend(account.role("metallb", settings.text("metallb_namespace"), &passwords));
+        let read_secrets = [rule(CORE_API, &["secrets"], &["list", "watch"])];
+        documents.extend(account.extra_role(
+            "metallb",
+            settings.text("metallb_namespace"),
+            &read_secrets,
+        ));
     }
 
     if settings.is_on("vip_wireguard") {
@@ -139,45 +145,48 @@ impl Account<'_> {
     /// Builds the account's main role and its binding. Both are cluster-wide, unless `rbac` asks for a namespaced Role
     /// or only for a RoleBinding.
     fn main_role(&self, rbac: &Rbac, rules: &[Value]) -> [Value; 2] {
-        let role = if rbac.role {
-            role("Role", &self.metadata(), rules)
+        let is_namespaced = rbac.role;
+        let role = if is_namespaced {
+            role_object("Role", &self.metadata(), rules)
         } else {
-            role("ClusterRole", &json!({ "name": format!("system:{}-role", self.name) }), rules)
+            let metadata = json!({ "name": format!("system:{}-role", self.name) });
+            role_object("ClusterRole", &metadata, rules)
         };
 
         // A Role cannot be bound for the whole cluster.
-        let binding = if rbac.role || rbac.role_binding {
+        let binding = if is_namespaced || rbac.role_binding {
             let subject = json!({ "kind": "ServiceAccount", "name": self.name });
-            binding("RoleBinding", &self.metadata(), &role, &subject)
+            binding_object("RoleBinding", &self.metadata(), &role, &subject)
         } else {
             let metadata = json!({ "name": format!("system:{}-binding", self.name) });
-            binding("ClusterRoleBinding", &metadata, &role, &self.subject())
+            binding_object("ClusterRoleBinding", &metadata, &role, &self.subject())
         };
         [role, binding]
     }
 
     /// Builds a Role named `ACCOUNT-SUFFIX` in `namespace`, and the RoleBinding that grants it to this account.
-    fn role(&self, suffix: &str, namespace: &str, rules: &[Value]) -> [Value; 2] {
+    fn extra_role(&self, suffix: &str, namespace: &str, rules: &[Value]) -> [Value; 2] {
         let metadata = json!({ "name": format!("{}-{suffix}", self.name), "namespace": namespace });
-        let role = role("Role", &metadata, rules);
-        let binding = binding("RoleBinding", &metadata, &role, &self.subject());
+        let role = role_object("Role", &metadata, rules);
+        let binding = binding_object("RoleBinding", &metadata, &role, &self.subject());
         [role, binding]
     }
 
-    /// A Role to read one Secret, given as `NAME` or `NAMESPACE/NAME`.
+    /// Builds a Role named `ACCOUNT-SUFFIX` that allows `verbs` on one Secret, and its RoleBinding. `secret` is
+    /// `NAMESPACE/NAME`, or a `NAME` in the account's namespace.
     fn secret_role(&self, suffix: &str, secret: &str, verbs: &[&str]) -> [Value; 2] {
         let (namespace, name) = secret.split_once('/').unwrap_or((self.namespace, secret));
-        let mut read = rule(&[""], &["secrets"], verbs);
+        let mut read = rule(CORE_API, &["secrets"], verbs);
         read["resourceNames"] = json!([name]);
-        self.role(suffix, namespace, &[read])
+        self.extra_role(suffix, namespace, &[read])
     }
 }
 
-fn role(kind: &str, metadata: &Value, rules: &[Value]) -> Value {
+fn role_object(kind: &str, metadata: &Value, rules: &[Value]) -> Value {
     json!({ "apiVersion": format!("{API}/v1"), "kind": kind, "metadata": metadata, "rules": rules })
 }
 
-fn binding(kind: &str, metadata: &Value, role: &Value, subject: &Value) -> Value {
+fn binding_object(kind: &str, metadata: &Value, role: &Value, subject: &Value) -> Value {
     json!({
         "apiVersion": format!("{API}/v1"),
         "kind": kind,

@@ -5,56 +5,76 @@ use std::net::Ipv6Addr;
 
 use serde_json::{Map, Value};
 
-/// One document per value.
+/// Renders each value as a YAML document, and joins them with `---`.
 pub fn to_yaml(documents: &[Value]) -> String {
-    let texts = documents.iter().map(|document| {
-        let mut text = String::new();
-        write(&mut text, document, 0);
-        text
-    });
-    texts.collect::<Vec<_>>().join("---\n")
+    let mut text = String::new();
+    for (index, document) in documents.iter().enumerate() {
+        if index > 0 {
+            text += "---\n";
+        }
+        write_value(&mut text, document, 0);
+    }
+    text
 }
 
 /// Appends a value as YAML. Its first line continues the current one, and the others are indented by `depth` levels.
-fn write(text: &mut String, value: &Value, depth: usize) {
+fn write_value(text: &mut String, value: &Value, depth: usize) {
     match value {
-        Value::Object(map) if !map.is_empty() => entries(text, map, depth),
-        Value::Array(list) if !list.is_empty() => {
-            for (index, value) in list.iter().enumerate() {
-                let indent = if index == 0 { 0 } else { 2 * depth };
-                let _ = write!(text, "{:indent$}- ", "");
-                write(text, value, depth + 1);
-            }
-        }
+        Value::Object(map) if !map.is_empty() => write_map(text, map, depth),
+        Value::Array(list) if !list.is_empty() => write_list(text, list, depth),
         other => {
             let _ = writeln!(text, "{}", scalar(other));
         }
     }
 }
 
-/// Writes a map, starting on the current line.
-fn entries(text: &mut String, map: &Map<String, Value>, depth: usize) {
-    // Sort explicitly, in case a dependency enables `serde_json`'s `preserve_order`.
-    let mut keys: Vec<_> = map.iter().collect();
-    keys.sort_by_key(|(key, _)| *key);
+/// Appends a YAML list. Its first item continues the current line, and the others are indented by `depth` levels.
+fn write_list(text: &mut String, list: &[Value], depth: usize) {
+    for (index, item) in list.iter().enumerate() {
+        if index > 0 {
+            write_indent(text, depth);
+        }
+        text.push_str("- ");
+        write_value(text, item, depth + 1);
+    }
+}
 
-    for (index, (key, value)) in keys.into_iter().enumerate() {
-        let indent = if index == 0 { 0 } else { 2 * depth };
-        let _ = write!(text, "{:indent$}{}:", "", quote_if_needed(key));
+/// Appends a YAML map with sorted keys. Its first key continues the current line, and the others are indented by
+/// `depth` levels.
+fn write_map(text: &mut String, map: &Map<String, Value>, depth: usize) {
+    // Sort explicitly, in case a dependency enables `serde_json`'s `preserve_order`.
+    let mut entries: Vec<_> = map.iter().collect();
+    entries.sort_by_key(|(key, _)| *key);
+
+    for (index, (key, value)) in entries.into_iter().enumerate() {
+        if index > 0 {
+            write_indent(text, depth);
+        }
+        let _ = write!(text, "{}:", quote_if_needed(key));
+
         match value {
             Value::Object(map) if !map.is_empty() => {
-                let _ = write!(text, "\n{:indent$}", "", indent = 2 * (depth + 1));
-                write(text, value, depth + 1);
+                text.push('\n');
+                write_indent(text, depth + 1);
+                write_map(text, map, depth + 1);
             }
+            // As in the output of `kubectl`, a list is not indented further than its key.
             Value::Array(list) if !list.is_empty() => {
-                let _ = write!(text, "\n{:indent$}", "", indent = 2 * depth);
-                write(text, value, depth);
+                text.push('\n');
+                write_indent(text, depth);
+                write_list(text, list, depth);
             }
             _ => {
                 text.push(' ');
-                write(text, value, depth);
+                write_value(text, value, depth);
             }
         }
+    }
+}
+
+fn write_indent(text: &mut String, depth: usize) {
+    for _ in 0..depth {
+        text.push_str("  ");
     }
 }
 
@@ -72,6 +92,7 @@ fn quote_if_needed(text: &str) -> String {
         return text.to_owned();
     }
 
+    // JSON leaves some characters unescaped that YAML does not allow, so escape those too.
     let mut quoted = String::new();
     for c in Value::from(text).to_string().chars() {
         if is_unprintable(c) {
@@ -93,31 +114,44 @@ fn is_plain(text: &str) -> bool {
     const RESERVED_WORDS: [&str; 11] =
         ["true", "false", "yes", "no", "on", "off", "null", "y", "n", "~", "<<"];
 
-    let mut chars = text.chars();
-    let Some(first) = chars.next() else { return false };
-    let starts_plainly = match first {
-        '-' | '?' | ':' => chars.next().is_some_and(|c| !c.is_whitespace()),
-        _ => !first.is_whitespace() && !",[]{}#&*!|>'\"%@`=".contains(first),
-    };
-
-    // Quote strings that resemble numbers, times or dates. IPv6 addresses, and strings with two dots such as IPv4
-    // addresses and versions, are safe.
-    let is_address = text.contains("::") && text.parse::<Ipv6Addr>().is_ok();
-    let looks_like_number = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
-        && text.chars().all(|c| c.is_ascii_hexdigit() || "+-._: xoXOtTzZiInN".contains(c))
-        && text.matches('.').count() < 2;
-
     let starts_with_document_marker = text.starts_with("---") || text.starts_with("...");
     let has_key_or_comment = text.ends_with(':') || text.contains(": ") || text.contains(" #");
     let is_reserved = RESERVED_WORDS.contains(&text.to_ascii_lowercase().as_str());
 
-    starts_plainly
-        && (is_address || !looks_like_number)
+    has_plain_start(text)
+        && !resembles_number(text)
         && !starts_with_document_marker
         && !has_key_or_comment
         && !is_reserved
         && !text.ends_with(' ')
         && !text.chars().any(is_unprintable)
+}
+
+/// Whether an unquoted YAML string may start as `text` does: with neither whitespace nor a character that is syntax.
+fn has_plain_start(text: &str) -> bool {
+    let mut chars = text.chars();
+    match chars.next() {
+        None => false,
+        // These are syntax only if they stand alone, as in `- item`.
+        Some('-' | '?' | ':') => chars.next().is_some_and(|second| !second.is_whitespace()),
+        Some(first) => !first.is_whitespace() && !",[]{}#&*!|>'\"%@`=".contains(first),
+    }
+}
+
+/// Whether a YAML parser might take unquoted `text` for a number, a time or a date. When in doubt, the answer is yes.
+fn resembles_number(text: &str) -> bool {
+    /// Beside hexadecimal digits, these occur in forms like `-1_000.5`, `0x1f`, `0o17`, `.inf`, `1:20` and timestamps.
+    const NUMBER_SYMBOLS: &str = "+-._: xoXOtTzZiInN";
+
+    let is_ipv6_address = text.contains("::") && text.parse::<Ipv6Addr>().is_ok();
+    // IPv4 addresses and versions have several dots, which no number has.
+    let has_several_dots = text.matches('.').count() >= 2;
+    if is_ipv6_address || has_several_dots {
+        return false;
+    }
+
+    text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
+        && text.chars().all(|c| c.is_ascii_hexdigit() || NUMBER_SYMBOLS.contains(c))
 }
 
 #[cfg(test)]

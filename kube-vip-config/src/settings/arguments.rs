@@ -17,16 +17,16 @@ impl clap::Args for Flags {
     /// Adds a flag for each setting, under its group's heading. Obsolete flags are accepted too, but hidden.
     fn augment_args(mut command: Command) -> Command {
         for group in &GROUPS {
-            let flags = group.settings.iter().filter_map(argument);
+            let flags = group.settings.iter().filter_map(flag_for_setting);
             command = command.args(flags.map(|flag| flag.help_heading(group.title)));
         }
 
-        let old = OLD.iter().filter_map(|old| match old.place {
-            NameKind::Flag => Some(flag(old.name, Kind::Text).hide(true)),
-            NameKind::Switch => Some(flag(old.name, Kind::Bool).hide(true)),
+        let obsolete_flags = OLD.iter().filter_map(|obsolete| match obsolete.place {
+            NameKind::Flag => Some(long_flag(obsolete.name, Kind::Text).hide(true)),
+            NameKind::Switch => Some(long_flag(obsolete.name, Kind::Bool).hide(true)),
             NameKind::Variable | NameKind::Key => None,
         });
-        command.args(old)
+        command.args(obsolete_flags)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -47,16 +47,19 @@ impl Flags {
 impl clap::FromArgMatches for Flags {
     /// Collects each given flag, current or obsolete, as a pair of its name and its unparsed value.
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let old = OLD.iter().filter(|old| matches!(old.place, NameKind::Flag | NameKind::Switch));
-        let names = table::all().filter_map(|setting| setting.flag).chain(old.map(|old| old.name));
+        let current_names = table::all().filter_map(|setting| setting.flag);
+        let obsolete_names = OLD
+            .iter()
+            .filter(|obsolete| matches!(obsolete.place, NameKind::Flag | NameKind::Switch))
+            .map(|obsolete| obsolete.name);
 
-        let mut words = Words::new();
-        for name in names {
+        let mut given = Words::new();
+        for name in current_names.chain(obsolete_names) {
             for text in matches.get_many::<String>(name).unwrap_or_default() {
-                words.push((name.to_owned(), text.clone()));
+                given.push((name.to_owned(), text.clone()));
             }
         }
-        Ok(Self(words))
+        Ok(Self(given))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -65,24 +68,23 @@ impl clap::FromArgMatches for Flags {
     }
 }
 
-/// Whether the flag `word` takes the next argument as its value; `None` if it is not in the settings table.
-pub fn takes_next(word: &str) -> Option<bool> {
-    if let Some(long) = word.strip_prefix("--") {
-        let (name, has_value) = match long.split_once('=') {
-            Some((name, _)) => (name, true),
-            None => (long, false),
-        };
+/// Whether a command-line argument, such as `--port` or `-n`, is a flag that takes the next argument as its value.
+/// Boolean flags and those written as `--name=value` do not. `None` if the argument is not the flag of any setting.
+pub fn takes_next(argument: &str) -> Option<bool> {
+    if let Some(long) = argument.strip_prefix("--") {
+        let name = long.split_once('=').map_or(long, |(name, _value)| name);
         let setting = table::all().find(|setting| setting.flag == Some(name))?;
-        return Some(!has_value && setting.kind != Kind::Bool);
+        let has_inline_value = long.contains('=');
+        return Some(!has_inline_value && setting.kind != Kind::Bool);
     }
 
-    let setting = table::all()
-        .find(|setting| setting.short.is_some_and(|letter| word == format!("-{letter}")))?;
+    let is_given_short_flag = |letter: char| argument == format!("-{letter}");
+    let setting = table::all().find(|setting| setting.short.is_some_and(is_given_short_flag))?;
     Some(setting.kind != Kind::Bool)
 }
 
 /// Defines the long flag `name` for a setting of this type. It may be repeated.
-fn flag(name: &'static str, kind: Kind) -> Arg {
+fn long_flag(name: &'static str, kind: Kind) -> Arg {
     let flag = Arg::new(name).long(name).action(ArgAction::Append);
     match kind {
         // As in Go: `--arp` or `--arp=true`, never `--arp true`.
@@ -99,15 +101,17 @@ fn flag(name: &'static str, kind: Kind) -> Arg {
     }
 }
 
-fn argument(setting: &Setting) -> Option<Arg> {
-    let flag = flag(setting.flag?, setting.kind).help(help_text(setting));
+/// Defines a setting's flag, with its help text and its short form; `None` if the setting has no flag.
+fn flag_for_setting(setting: &Setting) -> Option<Arg> {
+    let flag = long_flag(setting.flag?, setting.kind).help(help_text(setting));
     Some(match setting.short {
         Some(letter) => flag.short(letter),
         None => flag,
     })
 }
 
-/// A setting's help text: description, default and environment variable.
+/// A setting's help text: its description, its default unless that is empty or false, and the environment variable that
+/// can replace its flag.
 fn help_text(setting: &Setting) -> String {
     let mut text = setting.does.to_owned();
     if !matches!(setting.default, "" | "false") {

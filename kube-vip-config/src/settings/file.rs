@@ -14,90 +14,105 @@ use crate::text::{MAX_FILE_BYTES, nearest, quote, read_file, words};
 /// A parsed settings file.
 #[derive(Clone, Debug, Default)]
 pub struct File {
-    values: Vec<Line>,
+    values: Vec<FileValue>,
     notices: Vec<String>,
     problems: Vec<Problem>,
 }
 
+/// The value that the file gives a setting, in flag syntax.
 #[derive(Clone, Debug)]
-struct Line {
+struct FileValue {
     setting: &'static str,
     text: String,
+    /// The file, line and key, for messages.
     place: String,
 }
 
 impl File {
-    /// Reads a file. Errors are stored, and reported with those of flags and variables.
+    /// Reads and parses a settings file. It never fails: errors are stored in the result, to be reported together with
+    /// those of flags and variables.
     pub fn read(path: &Path) -> Self {
-        let name = path.display().to_string();
+        let file_name = path.display().to_string();
         let extension =
             path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
         if !["json", "yaml", "yml"].contains(&extension.to_ascii_lowercase().as_str()) {
-            return Self::refused(name, "the file name must end in .yaml, .yml or .json");
+            return Self::with_error(file_name, "the file name must end in .yaml, .yml or .json");
         }
 
-        match read_file(path) {
-            Ok(bytes) if bytes.len() > MAX_FILE_BYTES => Self::refused(name, "file too large"),
-            Ok(bytes) => match encoding::text(&bytes) {
-                Ok(text) => Self::parse(&name, &text),
-                Err(DecodeError { line, message }) => {
-                    Self::refused(format!("{name}, line {line}"), &message)
-                }
-            },
-            Err(error) => Self::refused(name, &format!("failed to read: {error}")),
+        let bytes = match read_file(path) {
+            Ok(bytes) => bytes,
+            Err(error) => return Self::with_error(file_name, &format!("failed to read: {error}")),
+        };
+        if bytes.len() > MAX_FILE_BYTES {
+            return Self::with_error(file_name, "file too large");
+        }
+
+        match encoding::text(&bytes) {
+            Ok(text) => Self::parse(&file_name, &text),
+            Err(DecodeError { line, message }) => {
+                Self::with_error(format!("{file_name}, line {line}"), &message)
+            }
         }
     }
 
-    /// Reads a file's text; `name` is for messages.
-    pub fn parse(name: &str, text: &str) -> Self {
+    /// Parses the YAML or JSON text of a settings file, and stores any errors in the result. `file_name` is for
+    /// messages.
+    pub fn parse(file_name: &str, text: &str) -> Self {
         let root = match yaml::parse(text) {
             Ok(root) => root,
             Err(error) => {
-                let line = error.line.map_or(String::new(), |line| format!(", line {line}"));
-                return Self::refused(format!("{name}{line}"), &error.message);
+                let place = match error.line {
+                    Some(line) => format!("{file_name}, line {line}"),
+                    None => file_name.to_owned(),
+                };
+                return Self::with_error(place, &error.message);
             }
         };
 
-        let mut file = Self::default();
         match &root.value {
-            Value::Null => {}
-            Value::Map(entries) => file.add_entries(name, "", entries),
-            _ => {
-                return Self::refused(name.to_owned(), "expected a map, e.g. `enableARP: true`");
+            Value::Null => Self::default(),
+            Value::Map(entries) => {
+                let top_level_prefix = "";
+                let mut file = Self::default();
+                file.add_entries(file_name, top_level_prefix, entries);
+                file
             }
+            _ => Self::with_error(file_name.to_owned(), "expected a map, e.g. `enableARP: true`"),
         }
-        file
     }
 
-    fn refused(origin: String, message: &str) -> Self {
-        let problems = vec![Problem { place: origin, message: message.to_owned() }];
+    /// A file without settings, and with one error at `place`.
+    fn with_error(place: String, message: &str) -> Self {
+        let problems = vec![Problem { place, message: message.to_owned() }];
         Self { problems, ..Self::default() }
     }
 
-    /// Records the settings in a map and its nested maps, and a notice for each other key. `name` is the file's, and
-    /// `prefix` is the map's path with a final dot.
-    fn add_entries(&mut self, name: &str, prefix: &str, entries: &[Entry]) {
-        for Entry { key, line, value } in entries {
+    /// Records the settings in a YAML map and its nested maps, and a warning for each obsolete or unknown key. `prefix`
+    /// is the map's own key path with a final dot, such as `bgpConfig.`.
+    fn add_entries(&mut self, file_name: &str, prefix: &str, entries: &[Entry]) {
+        for Entry { key, line, value: node } in entries {
             let path = format!("{prefix}{key}");
-            let place = format!("{name}, line {line}: {path}");
+            let place = format!("{file_name}, line {line}: {path}");
 
             if let Some(setting) = setting_at(&path) {
-                self.add_value(setting, value, place);
-            } else if let Value::Map(entries) = &value.value
-                && has_keys_under(&path)
+                self.add_value(setting, node, place);
+            } else if let Value::Map(nested_entries) = &node.value
+                && has_settings_under(&path)
             {
-                self.add_entries(name, &format!("{path}."), entries);
-            } else if let Some(old) = obsolete_setting_at(&path) {
-                self.notices.push(format!("{place}: {}", old.why));
+                self.add_entries(file_name, &format!("{path}."), nested_entries);
+            } else if let Some(obsolete) = obsolete_setting_at(&path) {
+                self.notices.push(format!("{place}: {}", obsolete.why));
             } else {
-                self.notices.push(format!("{name}, line {line}: {}", unknown_key(&path)));
+                self.notices
+                    .push(format!("{file_name}, line {line}: {}", unknown_key_message(&path)));
             }
         }
     }
 
+    /// Records a setting's value, or an error if it has the wrong shape. A null value is ignored.
     fn add_value(&mut self, setting: &Setting, value: &Node, place: String) {
         match flag_text(setting.kind, value) {
-            Ok(Some(text)) => self.values.push(Line { setting: setting.name, text, place }),
+            Ok(Some(text)) => self.values.push(FileValue { setting: setting.name, text, place }),
             Ok(None) => {}
             Err(error) => self.problems.push(Problem { place, message: error.to_string() }),
         }
@@ -106,11 +121,11 @@ impl File {
     /// The file's value for a setting, and where it is in the file. An empty value counts as unset, unless the setting
     /// allows it.
     pub(super) fn value(&self, setting: &Setting) -> Option<(String, Origin)> {
-        let line = self.values.iter().find(|line| line.setting == setting.name)?;
-        if line.text.is_empty() && setting.empty == Empty::Unset {
+        let value = self.values.iter().find(|value| value.setting == setting.name)?;
+        if value.text.is_empty() && setting.empty == Empty::Unset {
             return None;
         }
-        Some((line.text.clone(), Origin::File(line.place.clone())))
+        Some((value.text.clone(), Origin::File(value.place.clone())))
     }
 
     pub(super) fn notices(&self) -> &[String] {
@@ -122,7 +137,7 @@ impl File {
     }
 }
 
-fn keys() -> impl Iterator<Item = &'static str> {
+fn known_keys() -> impl Iterator<Item = &'static str> {
     table::all().filter_map(|setting| setting.key)
 }
 
@@ -138,13 +153,13 @@ fn obsolete_setting_at(path: &str) -> Option<&'static ObsoleteSetting> {
     OLD.iter().find(|old| old.place == NameKind::Key && old.name.eq_ignore_ascii_case(path))
 }
 
-fn has_keys_under(path: &str) -> bool {
+fn has_settings_under(path: &str) -> bool {
     let prefix = format!("{path}.").to_ascii_lowercase();
-    keys().any(|key| key.to_ascii_lowercase().starts_with(&prefix))
+    known_keys().any(|key| key.to_ascii_lowercase().starts_with(&prefix))
 }
 
-fn unknown_key(path: &str) -> String {
-    let known: Vec<&str> = keys().collect();
+fn unknown_key_message(path: &str) -> String {
+    let known: Vec<&str> = known_keys().collect();
     let shown = quote(path);
     match nearest(path, &known) {
         Some(near) => format!("unknown key {shown}; did you mean {near}?"),
@@ -152,25 +167,29 @@ fn unknown_key(path: &str) -> String {
     }
 }
 
-/// Converts a YAML value to flag syntax; `None` for null.
+/// Converts the YAML value of a setting of this `kind` to the text that its flag would have; `None` for null. The items
+/// of a list setting are joined with commas, and the map of an object setting becomes JSON.
 fn flag_text(kind: Kind, node: &Node) -> Result<Option<String>> {
     let text = match &node.value {
         Value::Null => return Ok(None),
-        Value::List(list) if kind == Kind::List => {
-            let words: Result<Vec<_>> = list.iter().map(word).collect();
-            words?.join(",")
-        }
+        Value::List(items) if kind == Kind::List => join_items(items, ",")?,
         Value::Map(entries) if kind == Kind::Object => {
             let mut object = serde_json::Map::new();
             for entry in entries {
-                object.insert(entry.key.clone(), word(&entry.value)?.into());
+                object.insert(entry.key.clone(), single_value_text(&entry.value)?.into());
             }
             serde_json::Value::Object(object).to_string()
         }
         Value::Text(text) if kind == Kind::Bool => canonical_boolean(text),
-        _ => word(node)?,
+        _ => single_value_text(node)?,
     };
     Ok(Some(text))
+}
+
+/// Converts the items of a YAML list to text, and joins them with `separator`.
+fn join_items(items: &[Node], separator: &str) -> Result<String> {
+    let texts: Vec<String> = items.iter().map(single_value_text).collect::<Result<_>>()?;
+    Ok(texts.join(separator))
 }
 
 /// Rewrites YAML 1.1 booleans such as `yes` to `true` or `false`, and keeps any other text.
@@ -183,21 +202,24 @@ fn canonical_boolean(text: &str) -> String {
 
 /// Converts a single YAML value to the text that a flag would have. A map is taken for a BGP peer, and a list is an
 /// error.
-fn word(node: &Node) -> Result<String> {
+fn single_value_text(node: &Node) -> Result<String> {
     match &node.value {
         Value::Null => Ok(String::new()),
         Value::Bool(value) => Ok(value.to_string()),
         Value::Int(value) => Ok(value.to_string()),
         Value::Float(value) => Ok(value.to_string()),
         Value::Text(text) => Ok(text.clone()),
-        Value::Map(entries) => router(entries),
+        Value::Map(entries) => bgp_peer_text(entries),
         Value::List(_) => bail!("expected a single value, found a list"),
     }
 }
 
-/// Converts a BGP peer map to `address:as:password:multihop:port:options:bfd`.
-fn router(entries: &[Entry]) -> Result<String> {
+/// Converts a BGP peer from a YAML map to the syntax of its flag, `address:as:password:multihop:port:options:bfd`. An
+/// absent key gives an empty field, and empty fields at the end are left out.
+fn bgp_peer_text(entries: &[Entry]) -> Result<String> {
+    /// The map's keys, in the order of the fields.
     const KEYS: [&str; 7] = ["address", "as", "password", "multiHop", "port", "options", "bfd"];
+    const ADDRESS_INDEX: usize = 0;
 
     let mut fields = vec![String::new(); KEYS.len()];
     for Entry { key, value, .. } in entries {
@@ -208,44 +230,48 @@ fn router(entries: &[Entry]) -> Result<String> {
             };
             bail!("unknown key {}; {hint}", quote(key));
         };
-
-        fields[index] = match (KEYS[index], &value.value) {
-            ("options", Value::Map(options)) => router_options(options)?,
-            (key, Value::Map(_)) => bail!("{key}: expected a single value, found a map"),
-            ("bfd", _) => router_bfd(value)?,
-            ("multiHop", Value::Text(text)) => canonical_boolean(text),
-            _ => word(value)?,
-        };
+        fields[index] = bgp_peer_field(KEYS[index], value)?;
     }
 
     // Colons separate the fields, so an IPv6 address needs brackets.
-    let address = &mut fields[0];
+    let address = &mut fields[ADDRESS_INDEX];
     if address.contains(':') && !address.starts_with('[') && !address.starts_with("unnumbered:") {
         *address = format!("[{address}]");
     }
     Ok(fields.join(":").trim_end_matches(':').to_owned())
 }
 
-/// Converts a map to `key=value;key=value`. The items of a list are separated by blanks.
-fn router_options(entries: &[Entry]) -> Result<String> {
+/// Converts the YAML value of a BGP peer's `key` to the text of that field. Only `options` may be a map.
+fn bgp_peer_field(key: &str, node: &Node) -> Result<String> {
+    match (key, &node.value) {
+        ("options", Value::Map(options)) => bgp_peer_options(options),
+        (_, Value::Map(_)) => bail!("{key}: expected a single value, found a map"),
+        ("bfd", _) => bgp_peer_bfd(node),
+        ("multiHop", Value::Text(text)) => Ok(canonical_boolean(text)),
+        _ => single_value_text(node),
+    }
+}
+
+/// Converts a BGP peer's options from a YAML map to `key=value;key=value`. A list's items are separated by spaces.
+fn bgp_peer_options(entries: &[Entry]) -> Result<String> {
     let mut options = Vec::new();
-    for Entry { key, value, .. } in entries {
-        let text = match &value.value {
-            Value::List(items) => items.iter().map(word).collect::<Result<Vec<_>>>()?.join(" "),
-            _ => word(value)?,
+    for Entry { key, value: node, .. } in entries {
+        let text = match &node.value {
+            Value::List(items) => join_items(items, " ")?,
+            _ => single_value_text(node)?,
         };
         options.push(format!("{key}={text}"));
     }
     Ok(options.join(";"))
 }
 
-/// Converts a peer's `bfd` to the last field of the colon-separated peer syntax: `true`, `false`, or timers such as
-/// `true;300;300;3`.
+/// Converts a BGP peer's `bfd` key to the last field of its flag, `...:OPTIONS:BFD`. The result is empty, `true`,
+/// `false`, or has timers, like `true;300;300;3`.
 ///
-/// Other values must be rejected here. The field before it, the options, may contain colons itself, so the parser of
-/// that syntax would take them for a part of the options.
-fn router_bfd(node: &Node) -> Result<String> {
-    let text = word(node)?;
+/// Anything else is rejected here. OPTIONS may contain colons, so the flag's parser would mistake such a value for a
+/// part of them.
+fn bgp_peer_bfd(node: &Node) -> Result<String> {
+    let text = single_value_text(node)?;
     let has_timers = text.contains(';');
     if text.is_empty() || has_timers {
         return Ok(text);

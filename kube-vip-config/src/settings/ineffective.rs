@@ -1,6 +1,6 @@
 //! Reports ignored settings, and unsupported ones that prevent startup.
 
-use super::read::forwarding;
+use super::read::parse_forwarding;
 use super::resolve::{Problem, Settings};
 use super::setting::State;
 use crate::text::{looks_like_a_name, quote, words};
@@ -8,82 +8,84 @@ use crate::text::{looks_like_a_name, quote, words};
 impl Settings {
     /// A warning for each setting that is set but has no effect.
     pub fn without_effect(&self) -> Vec<String> {
-        let mut lines = Vec::new();
+        let mut warnings = Vec::new();
         for value in self.values() {
             if value.is_changed()
                 && let State::Needless(why) = value.setting.state
             {
-                lines.push(format!("{}: {why}", value.place()));
+                warnings.push(format!("{}: {why}", value.place()));
             }
         }
 
         if self.is_on("lb_enable") {
-            self.warn_about_balancer(&mut lines);
+            self.warn_about_balancer(&mut warnings);
         }
         if self.is_on("svc_enable") {
-            self.warn_about_services(&mut lines);
+            self.warn_about_services(&mut warnings);
         }
-        self.warn_about_addresses(&mut lines);
-        lines
+        self.warn_about_addresses(&mut warnings);
+        warnings
     }
 
-    /// Adds a warning to `lines` for each setting of the control plane's load balancer that is ignored.
-    fn warn_about_balancer(&self, lines: &mut Vec<String>) {
+    /// Adds a warning for each setting of the control plane's load balancer that is ignored.
+    fn warn_about_balancer(&self, warnings: &mut Vec<String>) {
         let method = self.value("lb_fwdmethod");
-        if forwarding(&method.text).is_none() {
-            let origin = method.place();
+        if parse_forwarding(&method.text).is_none() {
+            let place = method.place();
             let shown = quote(&method.text);
-            lines.push(format!("{origin}: {shown} is not a known forwarding method; using auto"));
+            warnings.push(format!("{place}: {shown} is not a known forwarding method; using auto"));
         }
 
         if self.text("vip_leaderelectiontype") == "etcd" {
-            let origin = self.value("lb_enable").place();
+            let place = self.value("lb_enable").place();
             let why = "has no effect with etcd election, which provides no node list";
-            lines.push(format!("{origin}: {why}"));
+            warnings.push(format!("{place}: {why}"));
         }
     }
 
-    /// Adds a warning to `lines` for each setting that has no effect when Services are enabled.
-    fn warn_about_services(&self, lines: &mut Vec<String>) {
+    /// Adds a warning for each setting that has no effect when Services are enabled.
+    fn warn_about_services(&self, warnings: &mut Vec<String>) {
         let has_control_plane = self.is_on("cp_enable");
         let election = self.text("vip_leaderelectiontype");
         if has_control_plane && election != "kubernetes" {
-            let origin = self.value("svc_enable").place();
-            lines.push(format!(
-                "{origin}: has no effect with {election} election; run a separate agent for Services"
+            let place = self.value("svc_enable").place();
+            warnings.push(format!(
+                "{place}: has no effect with {election} election; run a separate agent for Services"
             ));
         }
         if !has_control_plane && election != "kubernetes" {
-            let origin = self.value("vip_leaderelectiontype").place();
-            lines.push(format!("{origin}: has no effect without cp_enable; Services use Leases"));
+            let place = self.value("vip_leaderelectiontype").place();
+            warnings.push(format!("{place}: has no effect without cp_enable; Services use Leases"));
         }
 
         let address = self.value("address");
         if !has_control_plane && !address.text.is_empty() {
-            let origin = address.place();
-            lines.push(format!("{origin}: has no effect without cp_enable (--controlplane)"));
+            let place = address.place();
+            warnings.push(format!("{place}: has no effect without cp_enable (--controlplane)"));
         }
     }
 
-    /// Adds a warning to `lines` if `vip_ddns` or `vip_subnet` is set but has no effect.
-    fn warn_about_addresses(&self, lines: &mut Vec<String>) {
-        let mut vips =
+    /// Adds a warning if `vip_ddns` or `vip_subnet` is set but has no effect.
+    fn warn_about_addresses(&self, warnings: &mut Vec<String>) {
+        let mut addresses =
             words::list(self.text("address")).chain(words::list(self.text("vip_address")));
-        let has_dns_name = self.is_on("cp_enable") && vips.any(looks_like_a_name);
+        let has_dns_name = self.is_on("cp_enable") && addresses.any(looks_like_a_name);
         if self.is_on("vip_ddns") && !has_dns_name {
-            lines.push(format!(
+            warnings.push(format!(
                 "{}: has no effect without a DNS name in address",
                 self.value("vip_ddns").place()
             ));
         }
 
+        // Only the VLAN links of Services use a shorter prefix.
         let subnet = self.value("vip_subnet");
         if !self.is_on("svc_enable") && words::list(&subnet.text).any(is_network_prefix) {
-            lines.push(format!("{}: VIPs are always assigned as /32 or /128", subnet.place()));
+            warnings.push(format!("{}: VIPs are always assigned as /32 or /128", subnet.place()));
         }
     }
 
-    /// An error for each unsupported setting that is enabled.
+    /// An error for each setting that the user has enabled, but that is not supported. Its message names the
+    /// replacement.
     pub fn unfinished(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for value in self.values() {

@@ -17,13 +17,15 @@ pub enum Takeover {
 }
 
 impl Settings {
-    /// An invalid name is among the [`problems`](Self::problems), and counts as none here.
+    /// The installation that `svc_installation` names. An invalid name gives the unnamed installation here, and is
+    /// reported in [`problems`](Self::problems).
     pub fn installation(&self) -> Installation {
         Installation::new(self.text("svc_installation")).unwrap_or_default()
     }
 
-    /// Whether this installation takes over the Services of another load balancer that has stopped. If `svc_takeover`
-    /// is unset, the unnamed installation gets `Implied`, because it may be replacing Go kube-vip's agents.
+    /// Whether this installation takes over the Services of another load balancer that has stopped. If neither
+    /// `svc_takeover` nor an installation name is set, a takeover is `Implied`, because these agents may be replacing
+    /// those of Go kube-vip.
     pub(crate) fn takeover(&self) -> Takeover {
         if self.is_on("svc_takeover") {
             return Takeover::Requested;

@@ -28,7 +28,7 @@ pub fn page() -> String {
         let _ = write!(page, "\n## {}\n\n{}\n\n", group.title, group.about);
         page += "| flag | variable | file key | default | meaning |\n|---|---|---|---|---|\n";
         for setting in group.settings {
-            page += &row(setting);
+            page += &table_row(setting);
         }
     }
 
@@ -36,61 +36,58 @@ pub fn page() -> String {
     page
 }
 
-/// Appends a table with one row for each reason why settings are obsolete.
+/// Appends the Markdown table of obsolete settings. Those that are obsolete for the same reason share a row.
 fn append_obsolete_settings(page: &mut String) {
     *page += "\n## Obsolete settings\n\nAccepted but ignored; the reason is logged.\n\n| flags, \
      variables and keys | reason |\n|---|---|\n";
 
-    let mut reasons: Vec<&str> = OLD.iter().map(|old| old.why).collect();
+    // Settings with the same reason are adjacent in `OLD`.
+    let mut reasons: Vec<&str> = OLD.iter().map(|obsolete| obsolete.why).collect();
     reasons.dedup();
-    for why in reasons {
+
+    for reason in reasons {
         let mut names = Vec::new();
-        for old in OLD.iter().filter(|old| old.why == why) {
-            names.push(match old.place {
-                NameKind::Variable | NameKind::Key => format!("`{}`", old.name),
-                NameKind::Flag | NameKind::Switch => format!("`--{}`", old.name),
+        for obsolete in OLD.iter().filter(|obsolete| obsolete.why == reason) {
+            names.push(match obsolete.place {
+                NameKind::Variable | NameKind::Key => format!("`{}`", obsolete.name),
+                NameKind::Flag | NameKind::Switch => format!("`--{}`", obsolete.name),
             });
         }
-        let _ = writeln!(page, "| {} | {why} |", names.join(", "));
-    }
-}
-
-/// A name as inline code; empty if there is none.
-fn code(prefix: &str, name: Option<&str>) -> String {
-    match name {
-        Some(name) => format!("`{prefix}{name}`"),
-        None => String::new(),
+        let _ = writeln!(page, "| {} | {reason} |", names.join(", "));
     }
 }
 
 /// Renders one setting as a row of the Markdown table: flag, variables, file key, default and meaning.
-fn row(setting: &Setting) -> String {
-    let mut flag = code("--", setting.flag);
+fn table_row(setting: &Setting) -> String {
+    let mut flag = setting.flag.map(|name| format!("`--{name}`")).unwrap_or_default();
     if let Some(letter) = setting.short {
         let _ = write!(flag, ", `-{letter}`");
     }
 
-    let names = setting.variable.iter().chain(setting.also);
-    let variables = names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
+    let variable_and_aliases = setting.variable.iter().chain(setting.also);
+    let variables =
+        variable_and_aliases.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
+    let key = setting.key.map(|key| format!("`{key}`")).unwrap_or_default();
+
     let default = match (setting.kind, setting.default) {
         (_, "") => String::new(),
         (Kind::Bool, default) => default.to_owned(),
         (_, default) => format!("`{default}`"),
     };
 
-    let mut meaning = setting.does.to_owned();
+    format!("| {flag} | {variables} | {key} | {default} | {} |\n", meaning(setting))
+}
+
+/// A setting's help text as Markdown, with its history in Go kube-vip, and the reason if it is unsupported or ignored.
+fn meaning(setting: &Setting) -> String {
+    let mut text = setting.does.to_owned();
     if let Some(history) = setting.history {
-        let _ = write!(meaning, " ({history})");
-    }
-    match setting.state {
-        State::Works | State::Of(_) => {}
-        State::Replaced(why) => {
-            let _ = write!(meaning, ". *{why}*");
-        }
-        State::Needless(why) => {
-            let _ = write!(meaning, ". *No effect: {why}*");
-        }
+        let _ = write!(text, " ({history})");
     }
 
-    format!("| {flag} | {variables} | {} | {default} | {meaning} |\n", code("", setting.key))
+    match setting.state {
+        State::Works | State::Of(_) => text,
+        State::Replaced(reason) => format!("{text}. *{reason}*"),
+        State::Needless(reason) => format!("{text}. *No effect: {reason}*"),
+    }
 }

@@ -6,14 +6,15 @@ use crate::config::Peer;
 use crate::text::hosts::{PeerSpec, peer_list_error};
 use crate::text::{quote, words};
 
-/// Parses a list of `id:address[:port]`. Fails at the first invalid entry.
-pub(super) fn named_peers(text: &str, default_port: u16) -> Result<Vec<Peer>> {
-    let is_local = false;
-    if let Some(message) = peer_list_error(text, is_local) {
+/// Parses a comma-separated list of `id:address[:port]`. Entries with the same id become one peer with several
+/// addresses. Fails at the first invalid entry.
+pub(super) fn parse_peers(text: &str, default_port: u16) -> Result<Vec<Peer>> {
+    let must_name_one_host = false;
+    if let Some(message) = peer_list_error(text, must_name_one_host) {
         bail!(message);
     }
 
-    let mut found: Vec<Peer> = Vec::new();
+    let mut peers: Vec<Peer> = Vec::new();
     for PeerSpec { id, address, port } in words::list(text).filter_map(PeerSpec::parse) {
         let address = address.parse().map_err(|_| invalid(address, "an IP address"))?;
         let port = match port {
@@ -21,19 +22,18 @@ pub(super) fn named_peers(text: &str, default_port: u16) -> Result<Vec<Peer>> {
             None => default_port,
         };
 
-        match found.iter_mut().find(|peer| peer.id == id) {
-            Some(peer) => peer.addresses.push(address),
-            None => {
-                found.push(Peer {
-                    id: id.to_owned(),
-                    addresses: vec![address],
-                    port,
-                    pods: Vec::new(),
-                });
-            }
+        if let Some(peer) = peers.iter_mut().find(|peer| peer.id == id) {
+            peer.addresses.push(address);
+        } else {
+            peers.push(Peer {
+                id: id.to_owned(),
+                addresses: vec![address],
+                port,
+                pods: Vec::new(),
+            });
         }
     }
-    Ok(found)
+    Ok(peers)
 }
 
 fn invalid(word: &str, expected: &str) -> Error {

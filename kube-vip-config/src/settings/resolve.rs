@@ -58,30 +58,22 @@ pub struct Settings {
 pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Settings {
     let variables = &split_lose_leadership(variables);
     let mut settings = Settings { values: Vec::new(), notices: Vec::new(), problems: Vec::new() };
+
     for setting in table::all() {
         let given = settings
             .read_variable(setting, variables)
-            .or_else(|| flag(setting, flags))
+            .or_else(|| read_flag(setting, flags))
             .or_else(|| file.and_then(|file| file.value(setting)));
         let (text, origin) = given.unwrap_or_else(|| (setting.default.to_owned(), Origin::Default));
-
-        let mut value = Value { setting, text, origin };
-        match canonical(setting.kind, &value.text) {
-            Ok(text) => value.text = text,
-            Err(message) => {
-                settings.problems.push(Problem { place: value.place(), message });
-                value.text = setting.default.to_owned();
-            }
-        }
-        settings.values.push(value);
+        settings.validate_and_add(Value { setting, text, origin });
     }
 
     settings.derive_dhcp_mode();
     settings.derive_from_installation();
 
     settings.notices.extend(obsolete_name_warnings(flags, variables));
-    settings.notices.extend(mistyped(variables));
-    settings.notices.extend(repeated_flags(flags));
+    settings.notices.extend(unknown_variable_warnings(variables));
+    settings.notices.extend(repeated_flag_warnings(flags));
     if let Some(file) = file {
         settings.notices.extend_from_slice(file.notices());
         settings.problems.extend_from_slice(file.problems());
@@ -91,40 +83,56 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
 
 /// Returns the environment variables with a quirk of Go kube-vip's manifests repaired.
 ///
-/// Those set `vip_loseleadership` twice, the second time to the timeout, and the container receives the last value or
-/// both. This splits them into the switch and `vip_loseleadership_timeout_seconds`.
+/// Those set the boolean `vip_loseleadership` twice, the second time to a timeout in seconds. If that variable has such
+/// a number, it becomes `true`, and the number moves to `vip_loseleadership_timeout_seconds`.
 fn split_lose_leadership(variables: &Words) -> Words {
     const SWITCH: &str = "vip_loseleadership";
 
-    let timeout = variables.iter().find(|(name, text)| {
-        name == SWITCH && words::boolean(text).is_none() && text.parse::<u32>().is_ok()
-    });
-    let Some((_, seconds)) = timeout else { return variables.clone() };
+    // The container receives the last value or both. `0` and `1` are booleans, not timeouts.
+    let is_timeout = |text: &str| words::boolean(text).is_none() && text.parse::<u32>().is_ok();
+    let misplaced = variables.iter().find(|(name, text)| name == SWITCH && is_timeout(text));
+    let Some((_, seconds)) = misplaced else { return variables.clone() };
 
-    let mut others: Words = variables.iter().filter(|(name, _)| name != SWITCH).cloned().collect();
-    others.push((SWITCH.to_owned(), "true".to_owned()));
-    others.push(("vip_loseleadership_timeout_seconds".to_owned(), seconds.clone()));
-    others
+    let mut repaired: Words =
+        variables.iter().filter(|(name, _)| name != SWITCH).cloned().collect();
+    repaired.push((SWITCH.to_owned(), "true".to_owned()));
+    repaired.push(("vip_loseleadership_timeout_seconds".to_owned(), seconds.clone()));
+    repaired
 }
 
 /// The first value with this name, like `getenv`.
-fn find<'a>(words: &'a Words, name: &str) -> Option<&'a str> {
+fn first_value<'a>(words: &'a Words, name: &str) -> Option<&'a str> {
     words.iter().find(|(known, _)| known == name).map(|(_, text)| text.as_str())
 }
 
 /// All values with this name.
-fn find_all<'a>(words: &'a Words, name: &str) -> Vec<&'a str> {
+fn all_values<'a>(words: &'a Words, name: &str) -> Vec<&'a str> {
     words.iter().filter(|(known, _)| known == name).map(|(_, text)| text.as_str()).collect()
 }
 
 fn is_set(words: &Words, name: &str) -> bool {
-    find(words, name).is_some_and(|text| !text.is_empty())
+    first_value(words, name).is_some_and(|text| !text.is_empty())
 }
 
-/// A setting's value from its flag, if that is given. The values of a list's flags are joined.
-fn flag(setting: &Setting, flags: &Words) -> Option<(String, Origin)> {
+/// The name and value of the first environment variable that is set, among a setting's own and its aliases. An empty
+/// variable counts as unset, unless the setting allows it.
+fn find_variable<'a>(setting: &Setting, variables: &'a Words) -> Option<(&'static str, &'a str)> {
+    let allows_empty = setting.empty == Empty::Counts;
+    for &name in setting.variable.iter().chain(setting.also) {
+        if let Some(text) = first_value(variables, name)
+            && (allows_empty || !text.is_empty())
+        {
+            return Some((name, text));
+        }
+    }
+    None
+}
+
+/// A setting's value from its flag, if that is given. The flag of a list may be repeated, and its values are joined. An
+/// empty value counts as unset, unless the setting allows it.
+fn read_flag(setting: &Setting, flags: &Words) -> Option<(String, Origin)> {
     let name = setting.flag?;
-    let texts = find_all(flags, name);
+    let texts = all_values(flags, name);
     let text = match setting.kind {
         Kind::List => texts.join(","),
         // The last occurrence wins, as in Go.
@@ -137,8 +145,9 @@ fn flag(setting: &Setting, flags: &Words) -> Option<(String, Origin)> {
     Some((text, Origin::Flag(name)))
 }
 
-/// Validates and normalises a value.
-fn canonical(kind: Kind, text: &str) -> Result<String, String> {
+/// Validates the text of a setting of this `kind`, and returns it in its normal form, such as `true` for `T`. The error
+/// is a message for the user.
+fn normalise(kind: Kind, text: &str) -> Result<String, String> {
     let text = text.trim();
     let shown = quote(text);
 
@@ -151,17 +160,14 @@ fn canonical(kind: Kind, text: &str) -> Result<String, String> {
         },
         Kind::Number(min, max) => match text.parse::<i64>() {
             Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
-            // The message omits bounds that are only those of the type.
-            _ if min < 0 => Err(format!("{shown} is invalid: expected an integer")),
-            _ if max >= i32::MAX.into() => {
-                Err(format!("{shown} is invalid: expected an integer of at least {min}"))
+            _ => Err(format!("{shown} is invalid: expected {}", describe_integer_range(min, max))),
+        },
+        Kind::Word(choices) => {
+            match choices.iter().find(|choice| choice.eq_ignore_ascii_case(text)) {
+                Some(choice) => Ok((*choice).to_owned()),
+                None => Err(format!("{shown} is invalid: expected one of {}", choices.join(", "))),
             }
-            _ => Err(format!("{shown} is invalid: expected an integer from {min} to {max}")),
-        },
-        Kind::Word(words) => match words.iter().find(|word| word.eq_ignore_ascii_case(text)) {
-            Some(word) => Ok((*word).to_owned()),
-            None => Err(format!("{shown} is invalid: expected one of {}", words.join(", "))),
-        },
+        }
         Kind::Duration => match words::milliseconds(text) {
             Some(_) => Ok(text.to_owned()),
             None => Err(format!("{shown} is invalid: expected a duration, e.g. 300ms or 1.5s")),
@@ -176,16 +182,28 @@ fn canonical(kind: Kind, text: &str) -> Result<String, String> {
     }
 }
 
+/// Describes the integers from `min` to `max` for an error message. A negative minimum, or a maximum of `i32::MAX` or
+/// more, is only the limit of an integer type, and is not mentioned.
+fn describe_integer_range(min: i64, max: i64) -> String {
+    if min < 0 {
+        "an integer".to_owned()
+    } else if max >= i64::from(i32::MAX) {
+        format!("an integer of at least {min}")
+    } else {
+        format!("an integer from {min} to {max}")
+    }
+}
+
 /// A warning for each obsolete flag or variable that is set.
 fn obsolete_name_warnings(flags: &Words, variables: &Words) -> Vec<String> {
     let mut warnings = Vec::new();
-    for old in OLD {
-        match old.place {
-            NameKind::Variable if is_set(variables, old.name) => {
-                warnings.push(format!("{}: {}", old.name, old.why));
+    for obsolete in OLD {
+        match obsolete.place {
+            NameKind::Variable if is_set(variables, obsolete.name) => {
+                warnings.push(format!("{}: {}", obsolete.name, obsolete.why));
             }
-            NameKind::Flag | NameKind::Switch if is_set(flags, old.name) => {
-                warnings.push(format!("--{}: {}", old.name, old.why));
+            NameKind::Flag | NameKind::Switch if is_set(flags, obsolete.name) => {
+                warnings.push(format!("--{}: {}", obsolete.name, obsolete.why));
             }
             _ => {}
         }
@@ -194,18 +212,18 @@ fn obsolete_name_warnings(flags: &Words, variables: &Words) -> Vec<String> {
 }
 
 /// A warning for each single-valued flag that is repeated with different values.
-fn repeated_flags(flags: &Words) -> Vec<String> {
-    table::all().filter_map(|setting| repeated_flag(setting, flags)).collect()
+fn repeated_flag_warnings(flags: &Words) -> Vec<String> {
+    table::all().filter_map(|setting| repeated_flag_warning(setting, flags)).collect()
 }
 
-/// A warning if a flag that takes one value is given different ones.
-fn repeated_flag(setting: &Setting, flags: &Words) -> Option<String> {
+/// A warning if a flag that takes one value is given several different ones. Secret values are masked.
+fn repeated_flag_warning(setting: &Setting, flags: &Words) -> Option<String> {
     if setting.kind == Kind::List {
         return None;
     }
 
     let name = setting.flag?;
-    let texts = find_all(flags, name);
+    let texts = all_values(flags, name);
     let last = texts.last()?;
     if texts.iter().all(|text| text == last) {
         return None;
@@ -222,17 +240,25 @@ fn repeated_flag(setting: &Setting, flags: &Words) -> Option<String> {
     ))
 }
 
-/// A warning for each unknown variable with a kube-vip prefix.
-fn mistyped(variables: &Words) -> Vec<String> {
-    let old = OLD.iter().filter(|old| old.place == NameKind::Variable).map(|old| old.name);
-    let all = table::all().flat_map(|setting| setting.variable.iter().chain(setting.also)).copied();
-    let known: Vec<&str> = all.chain(old).collect();
-    variables.iter().filter_map(|(name, _)| mistyped_variable(name, &known)).collect()
+/// A warning for each unknown environment variable that seems meant for kube-vip.
+fn unknown_variable_warnings(variables: &Words) -> Vec<String> {
+    let mut known_names: Vec<&str> = Vec::new();
+    for setting in table::all() {
+        known_names.extend(setting.variable);
+        known_names.extend_from_slice(setting.also);
+    }
+    for obsolete in OLD {
+        if obsolete.place == NameKind::Variable {
+            known_names.push(obsolete.name);
+        }
+    }
+
+    variables.iter().filter_map(|(name, _)| unknown_variable_warning(name, &known_names)).collect()
 }
 
 /// A warning if the environment variable `name` is not `known` but seems meant for kube-vip, with a suggestion if there
 /// is a similar name.
-fn mistyped_variable(name: &str, known: &[&str]) -> Option<String> {
+fn unknown_variable_warning(name: &str, known: &[&str]) -> Option<String> {
     let has_our_prefix =
         ["vip_", "cp_", "svc_", "lb_", "bgp_"].iter().any(|prefix| name.starts_with(prefix));
     if known.contains(&name) || !has_our_prefix {
@@ -241,7 +267,7 @@ fn mistyped_variable(name: &str, known: &[&str]) -> Option<String> {
 
     let hint = match nearest(name, known) {
         Some(meant) => format!("did you mean {meant}?"),
-        // Other software also uses prefixes such as `lb_`.
+        // Other software also uses prefixes such as `lb_`, so without a similar name only `vip_` gets a warning.
         None if !name.starts_with("vip_") => return None,
         None => "`kube-vip check --all` lists all settings".to_owned(),
     };
@@ -249,59 +275,70 @@ fn mistyped_variable(name: &str, known: &[&str]) -> Option<String> {
 }
 
 impl Settings {
-    /// A setting's value from its environment variable or an alias of that. Some variables count only if another one,
-    /// their `gate`, is set too; otherwise they are ignored with a notice.
+    /// A setting's value from its environment variable. Some variables count only if another one, their `gate`, is set
+    /// too. Without the gate such a variable is ignored, and a warning is recorded unless it has the default value.
     fn read_variable(&mut self, setting: &Setting, variables: &Words) -> Option<(String, Origin)> {
-        let mut names = setting.variable.iter().chain(setting.also).copied();
-        let (text, origin) = names.find_map(|name| {
-            let text = find(variables, name)?;
-            let has_value = !text.is_empty() || setting.empty == Empty::Counts;
-            has_value.then(|| (text.to_owned(), Origin::Variable(name)))
-        })?;
+        let (name, text) = find_variable(setting, variables)?;
 
         if let Some(gate) = setting.gate
             && !is_set(variables, gate)
         {
             if text != setting.default {
-                let name = setting.name;
-                self.notices.push(format!("{name}: ignored unless {gate} is also set"));
+                self.notices.push(format!("{}: ignored unless {gate} is also set", setting.name));
             }
             return None;
         }
-        Some((text, origin))
+        Some((text.to_owned(), Origin::Variable(name)))
     }
 
-    /// Defaults `dhcp_mode` to `dns_mode`.
+    /// Adds a setting's value in its normal form. An invalid value is recorded as an error, and replaced by the
+    /// default.
+    fn validate_and_add(&mut self, mut value: Value) {
+        match normalise(value.setting.kind, &value.text) {
+            Ok(text) => value.text = text,
+            Err(message) => {
+                self.problems.push(Problem { place: value.place(), message });
+                value.text = value.setting.default.to_owned();
+            }
+        }
+        self.values.push(value);
+    }
+
+    /// A setting's value, if the user has not set it.
+    fn unset_value_mut(&mut self, name: &str) -> Option<&mut Value> {
+        let value = self.values.iter_mut().find(|value| value.setting.name == name)?;
+        (value.origin == Origin::Default).then_some(value)
+    }
+
+    /// If `dhcp_mode` is unset, gives it the IP families of `dns_mode`. The DNS mode `first` names no family, and so
+    /// changes nothing.
     fn derive_dhcp_mode(&mut self) {
-        let family = self.text("dns_mode").to_owned();
-        if let Some(value) = self.values.iter_mut().find(|value| value.setting.name == "dhcp_mode")
-            && value.origin == Origin::Default
-            && family != "first"
+        let dns_mode = self.text("dns_mode").to_owned();
+        if dns_mode != "first"
+            && let Some(dhcp_mode) = self.unset_value_mut("dhcp_mode")
         {
-            value.text = family;
+            dhcp_mode.text = dns_mode;
         }
     }
 
-    /// Changes the defaults of some settings if `svc_installation` names this installation, so that several can share a
-    /// cluster. The derived values take the origin of that name, and so count as set by the user.
+    /// If `svc_installation` gives this installation a name, derives the unset ports and object names from it, so that
+    /// several installations can share a cluster. An invalid name is recorded as an error.
     fn derive_from_installation(&mut self) {
-        let name = self.value("svc_installation").clone();
-        let installation = match Installation::new(&name.text) {
+        let installation_name = self.value("svc_installation").clone();
+        let installation = match Installation::new(&installation_name.text) {
             Ok(installation) => installation,
             Err(error) => {
-                let message = format!("{} is invalid: {error}", quote(&name.text));
-                self.problems.push(Problem { place: name.place(), message });
+                let message = format!("{} is invalid: {error}", quote(&installation_name.text));
+                self.problems.push(Problem { place: installation_name.place(), message });
                 return;
             }
         };
 
-        for (setting, text) in installation.defaults() {
-            let value = self.values.iter_mut().find(|value| value.setting.name == setting);
-            if let Some(value) = value
-                && value.origin == Origin::Default
-            {
-                value.text = text;
-                value.origin = name.origin.clone();
+        for (setting_name, derived_text) in installation.defaults() {
+            if let Some(value) = self.unset_value_mut(setting_name) {
+                value.text = derived_text;
+                // With the origin of the name, the derived value counts as set by the user.
+                value.origin = installation_name.origin.clone();
             }
         }
     }
@@ -383,7 +420,7 @@ mod tests {
     fn a_repeated_flag_shows_no_password() {
         for flag in ["peerPass", "bgppeers"] {
             let flags = ["hunter1", "hunter2"].map(|it| (flag.to_owned(), it.to_owned()));
-            assert!(!super::repeated_flags(&flags.into()).concat().contains("hunter"));
+            assert!(!super::repeated_flag_warnings(&flags.into()).concat().contains("hunter"));
         }
     }
 }

@@ -36,8 +36,8 @@ pub struct OtherFamily {
 }
 
 impl OtherFamily {
-    /// Applies one of the settings that choose the BGP next hop for the IP family that a session does not use:
-    /// `mpbgp_ipv4`, `mpbgp_ipv6` or `mpbgp_nexthop`.
+    /// Applies one of the settings that choose the BGP next hop for the IP family that a session does not use. `key` is
+    /// `mpbgp_ipv4`, `mpbgp_ipv6` or else `mpbgp_nexthop`. Empty `text` changes nothing.
     pub(super) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         if text.is_empty() {
             return Ok(());
@@ -63,7 +63,7 @@ impl OtherFamily {
     }
 }
 
-/// Parses `mpbgp_nexthop`.
+/// Parses `mpbgp_nexthop` into whether the next hops are configured, rather than taken from the session's interface.
 fn is_fixed_next_hop(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "fixed" => Ok(true),
@@ -75,72 +75,106 @@ fn is_fixed_next_hop(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Parses BGP peers separated by commas or newlines; `usual` is the default next hop selection.
+/// Parses BGP peers separated by commas or newlines, and skips lines that start with `#`. A peer uses
+/// `default_next_hops` unless its options override them.
 ///
 /// # Errors
-/// One message per invalid entry, naming the field.
-pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String>> {
-    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
-    let lines = lines.filter(|line| !line.trim().starts_with('#'));
+/// One message for each entry that is invalid or a duplicate.
+pub fn routers(text: &str, default_next_hops: OtherFamily) -> Result<Vec<Router>, Vec<String>> {
+    const BYTE_ORDER_MARK: char = '\u{feff}';
 
-    let mut found: Vec<Router> = Vec::new();
-    let mut problems = Vec::new();
-    for (entry, number) in lines.flat_map(words::list).zip(1_usize..) {
-        match router(entry, usual) {
-            Ok(new) if found.iter().any(|old| old.is_at(&new) && old.nodes == new.nodes) => {
-                problems
-                    .push(format!("router {number}: {} is listed twice; remove one", new.address));
+    let lines = text.trim_start_matches(BYTE_ORDER_MARK).split(['\r', '\n']);
+    let entries = lines.filter(|line| !line.trim().starts_with('#')).flat_map(words::list);
+
+    let mut routers: Vec<Router> = Vec::new();
+    let mut errors = Vec::new();
+    for (index, entry) in entries.enumerate() {
+        let number = index + 1;
+        match parse_router(entry, default_next_hops) {
+            Ok(router) if is_duplicate(&router, &routers) => {
+                errors.push(format!(
+                    "router {number}: {} is listed twice; remove one",
+                    router.address
+                ));
             }
-            Ok(new) => found.push(new),
-            Err(why) => problems.push(format!("router {number}: {why}")),
+            Ok(router) => routers.push(router),
+            Err(reason) => errors.push(format!("router {number}: {reason}")),
         }
     }
 
-    if problems.is_empty() { Ok(found) } else { Err(problems) }
+    if errors.is_empty() { Ok(routers) } else { Err(errors) }
 }
 
-/// Parses one entry in the format of [`FORM`]. Its options may override the default `next_hops`.
-fn router(entry: &str, mut next_hops: OtherFamily) -> Result<Router, String> {
+/// Whether one of the `earlier` BGP peers has the same address and port, and selects the same nodes.
+fn is_duplicate(router: &Router, earlier: &[Router]) -> bool {
+    earlier.iter().any(|other| other.is_at(router) && other.nodes == router.nodes)
+}
+
+/// Parses one BGP peer, `ADDRESS:AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD`, of which the last fields may be absent. Its
+/// options may override the default `next_hops`.
+fn parse_router(entry: &str, mut next_hops: OtherFamily) -> Result<Router, String> {
     let (address, rest) = split_address(entry)?;
-    // Go kube-vip v0.9 and v1.0 put options after a slash, and have no port field.
-    let (rest, legacy_options) = match rest.find("/mpbgp_") {
-        Some(slash) => (&rest[..slash], &rest[slash + 1..]),
-        None => (rest, ""),
-    };
+    let fields = Fields::split(rest);
 
-    let mut fields = rest.splitn(5, ':');
-    let asn = fields.next().unwrap_or_default();
-    let password = fields.next().unwrap_or_default();
-    let multihop = fields.next().unwrap_or_default();
-    let port = fields.next().unwrap_or_default();
-    let options_and_bfd = fields.next().unwrap_or_default();
-
-    let remote_as = remote_as(asn, &address)?;
+    let remote_as = parse_remote_as(fields.remote_as, &address)?;
     let mut router = Router::new(address, remote_as);
-    router.password = Password::new(password.as_bytes())?;
-    if !multihop.trim().is_empty() {
-        router.ttl = multihop_ttl(multihop)?;
+    router.password = Password::new(fields.password.as_bytes())?;
+    if !fields.multihop.trim().is_empty() {
+        router.ttl = multihop_ttl(fields.multihop)?;
     }
-    if !port.trim().is_empty() {
-        router.port = parse_in_range(port, 1, 65535).map_err(|why| format!("PORT: {why}"))? as u16;
+    if !fields.port.trim().is_empty() {
+        let port = parse_in_range(fields.port, 1, 65535).map_err(|why| format!("PORT: {why}"))?;
+        router.port = port as u16;
     }
 
-    let (options, timers) = split_bfd(options_and_bfd);
-    for option in options.split(';').chain(legacy_options.split(';')) {
+    for option in fields.options.split(';').chain(fields.legacy_options.split(';')) {
         if !option.trim().is_empty() {
             set_option(&mut router, &mut next_hops, option)?;
         }
     }
 
-    router.bfd = bfd(timers).map_err(|why| format!("BFD: {why}"))?;
+    router.bfd = parse_bfd(fields.bfd).map_err(|why| format!("BFD: {why}"))?;
     if router.passive && matches!(router.address, RouterAddress::Unnumbered(_)) {
         return Err("passive: not supported for unnumbered peers".to_owned());
     }
     Ok(next_hops.apply(router))
 }
 
-/// Parses the AS field; `None` if an unnumbered peer leaves it empty or 0.
-fn remote_as(text: &str, address: &RouterAddress) -> Result<Option<u32>, String> {
+/// The unparsed fields after a BGP peer's address. An absent field is empty.
+struct Fields<'a> {
+    remote_as: &'a str,
+    password: &'a str,
+    multihop: &'a str,
+    port: &'a str,
+    options: &'a str,
+    bfd: &'a str,
+    /// Options in the syntax of Go kube-vip v0.9 and v1.0.
+    legacy_options: &'a str,
+}
+
+impl<'a> Fields<'a> {
+    /// Splits `AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD`, the text after a BGP peer's address.
+    fn split(text: &'a str) -> Self {
+        // Go kube-vip v0.9 and v1.0 put options after a slash, and have no port field.
+        let (text, legacy_options) = match text.find("/mpbgp_") {
+            Some(slash) => (&text[..slash], &text[slash + 1..]),
+            None => (text, ""),
+        };
+
+        // Options may contain colons, so the last two fields stay together at first.
+        let mut parts = text.splitn(5, ':');
+        let remote_as = parts.next().unwrap_or_default();
+        let password = parts.next().unwrap_or_default();
+        let multihop = parts.next().unwrap_or_default();
+        let port = parts.next().unwrap_or_default();
+        let (options, bfd) = split_bfd(parts.next().unwrap_or_default());
+        Self { remote_as, password, multihop, port, options, bfd, legacy_options }
+    }
+}
+
+/// Parses a BGP peer's AS number. An unnumbered peer may leave it empty or 0; the result is then `None`, which accepts
+/// any AS.
+fn parse_remote_as(text: &str, address: &RouterAddress) -> Result<Option<u32>, String> {
     match (text.trim(), address) {
         ("" | "0", RouterAddress::Unnumbered(_)) => Ok(None),
         ("", RouterAddress::Numbered(_)) => Err(format!("the AS is missing; expected {FORM}")),
@@ -155,8 +189,8 @@ fn multihop_ttl(text: &str) -> Result<Option<u8>, String> {
     Ok(is_multihop.then_some(Router::MULTIHOP_TTL))
 }
 
-/// Splits `OPTIONS:BFD`. Options may contain colons too, in communities and IPv6 addresses, so the text after the last
-/// colon may still belong to them.
+/// Splits the last two fields of a BGP peer, `OPTIONS:BFD`; the BFD field is empty if it is absent. Options may contain
+/// colons too, in communities and IPv6 addresses, so the text after the last colon may still belong to them.
 fn split_bfd(text: &str) -> (&str, &str) {
     let Some((options, last)) = text.rsplit_once(':') else { return (text, "") };
 
@@ -176,18 +210,17 @@ fn split_bfd(text: &str) -> (&str, &str) {
     if is_bfd_field { (options, last) } else { (text, "") }
 }
 
-/// Splits an entry into its address and the remaining fields.
+/// Parses the address at the start of a BGP peer's entry, and returns it with the remaining colon-separated fields. The
+/// address is `[IPV6]`, `unnumbered:INTERFACE` or `IPV4`.
 fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
-    if let Some(rest) = entry.strip_prefix('[') {
-        let (address, rest) = rest.split_once(']').ok_or("the address has no closing ]")?;
-        return Ok((
-            RouterAddress::Numbered(router_address(address)?),
-            rest.strip_prefix(':').unwrap_or(rest),
-        ));
+    if let Some(bracketed) = entry.strip_prefix('[') {
+        let (address, rest) = bracketed.split_once(']').ok_or("the address has no closing ]")?;
+        let address = RouterAddress::Numbered(router_address(address)?);
+        return Ok((address, rest.strip_prefix(':').unwrap_or(rest)));
     }
 
-    let (first, rest) = entry.split_once(':').unwrap_or((entry, ""));
-    if first.trim().eq_ignore_ascii_case("unnumbered") {
+    let (first_field, rest) = entry.split_once(':').unwrap_or((entry, ""));
+    if first_field.trim().eq_ignore_ascii_case("unnumbered") {
         let (interface, rest) = rest.split_once(':').unwrap_or((rest, ""));
         return match interface.trim() {
             "" => Err("the interface is missing; use e.g. unnumbered:eth1".to_owned()),
@@ -195,17 +228,20 @@ fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
         };
     }
 
-    let is_ipv6_group = first.len() <= 4 && first.chars().all(|c| c.is_ascii_hexdigit());
-    if is_ipv6_group && rest.contains(':') {
+    // Without brackets, an IPv6 address has been cut at its first colon, which leaves up to four hexadecimal digits.
+    let is_start_of_ipv6 =
+        first_field.len() <= 4 && first_field.chars().all(|c| c.is_ascii_hexdigit());
+    if is_start_of_ipv6 && rest.contains(':') {
         return Err("an IPv6 address needs brackets, like [fd00::1]:65000".to_owned());
     }
-    Ok((RouterAddress::Numbered(router_address(first)?), rest))
+    Ok((RouterAddress::Numbered(router_address(first_field)?), rest))
 }
 
-/// Parses a BGP peer's unicast IP address.
+/// Parses a BGP peer's IP address, with or without brackets. It must be unicast, and not IPv6 link-local.
 pub fn router_address(text: &str) -> Result<IpAddr, String> {
-    let address =
-        parse::<IpAddr>(text.trim().trim_matches(['[', ']']), "an IP address")?.to_canonical();
+    let without_brackets = text.trim().trim_matches(['[', ']']);
+    let address = parse::<IpAddr>(without_brackets, "an IP address")?.to_canonical();
+
     if address.is_unspecified() || address.is_multicast() {
         return Err(format!("{address} is invalid: expected a unicast address"));
     }
@@ -215,29 +251,29 @@ pub fn router_address(text: &str) -> Result<IpAddr, String> {
     Ok(address)
 }
 
-/// Parses a non-zero AS number.
+/// Parses a non-zero autonomous system (AS) number.
 pub fn system(text: &str) -> Result<u32, String> {
     parse_in_range(text, 1, u32::MAX)
 }
 
-/// Applies one `key=value` option to the router, or to `next_hops`.
+/// Applies one `key=value` option of a BGP peer to `router`, or to its `next_hops`. An unknown key is an error, with a
+/// suggestion if there is a similar one.
 fn set_option(
     router: &mut Router,
     next_hops: &mut OtherFamily,
     option: &str,
 ) -> Result<(), String> {
-    let (written, text) = option.split_once('=').unwrap_or((option, ""));
-    let key = written.trim().to_ascii_lowercase();
-    if OPTIONS.contains(&key.as_str()) {
-        return set_known_option(router, next_hops, &key, text.trim())
-            .map_err(|why| format!("{key}: {why}"));
+    let (key_as_written, value) = option.split_once('=').unwrap_or((option, ""));
+    let key = key_as_written.trim().to_ascii_lowercase();
+    if !OPTIONS.contains(&key.as_str()) {
+        let hint = match nearest(&key, &OPTIONS) {
+            Some(meant) => format!("did you mean {meant}?"),
+            None => format!("expected one of {}", OPTIONS.join(", ")),
+        };
+        return Err(format!("unknown option {}; {hint}", quote(key_as_written.trim())));
     }
 
-    let hint = match nearest(&key, &OPTIONS) {
-        Some(meant) => format!("did you mean {meant}?"),
-        None => format!("expected one of {}", OPTIONS.join(", ")),
-    };
-    Err(format!("unknown option {}; {hint}", quote(written.trim())))
+    set_known_option(router, next_hops, &key, value.trim()).map_err(|why| format!("{key}: {why}"))
 }
 
 /// Applies the BGP peer option `key`, which must be one of [`OPTIONS`]. The `mpbgp_` options go to `next_hops`.
@@ -255,16 +291,17 @@ fn set_known_option(
             router.nodes =
                 text.split_whitespace().map(parse_label_term).collect::<Result<_, _>>()?;
         }
-        "passive" => router.passive = switch(text)?,
+        "passive" => router.passive = parse_boolean(text)?,
         "ttl" => router.ttl = Some(parse_in_range(text, 1, 255)? as u8),
         _ => next_hops.set(key, text)?,
     }
     Ok(())
 }
 
-/// Parses `key`, `!key`, `key=value`, `key==value` or `key!=value`.
+/// Parses one term of a label selector: `key`, `!key`, `key=value`, `key==value` or `key!=value`.
 fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
     let term = match text.split_once('=') {
+        // Splitting at the first `=` leaves the `!` of `!=` with the key, and the second `=` of `==` with the value.
         Some((key, value)) => LabelTerm {
             key: key.trim_end_matches('!').to_owned(),
             value: Some(value.trim_start_matches('=').to_owned()),
@@ -289,8 +326,9 @@ fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
     Ok(term)
 }
 
-/// Parses `ENABLE;RECEIVE;TRANSMIT;MULTIPLIER`; intervals are in milliseconds.
-fn bfd(text: &str) -> Result<Option<Timers>, String> {
+/// Parses a BGP peer's BFD field: `ENABLE`, or `ENABLE;RECEIVE;TRANSMIT;MULTIPLIER` with intervals in milliseconds.
+/// Returns `None` if BFD is not enabled. An empty timer keeps its default.
+fn parse_bfd(text: &str) -> Result<Option<Timers>, String> {
     let fields: Vec<&str> = text.split(';').map(str::trim).collect();
     let (enable, receive, transmit, multiplier) = match fields[..] {
         [enable] => (enable, "", "", ""),
@@ -303,7 +341,7 @@ fn bfd(text: &str) -> Result<Option<Timers>, String> {
         }
     };
 
-    if enable.is_empty() || !switch(enable)? {
+    if enable.is_empty() || !parse_boolean(enable)? {
         return Ok(None);
     }
 
@@ -327,7 +365,7 @@ fn bfd_interval(name: &str, text: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(milliseconds.into()))
 }
 
-fn switch(text: &str) -> Result<bool, String> {
+fn parse_boolean(text: &str) -> Result<bool, String> {
     words::boolean(text)
         .ok_or_else(|| format!("{} is invalid: expected true or false", quote(text)))
 }

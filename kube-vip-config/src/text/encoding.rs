@@ -19,8 +19,8 @@ pub fn decode(bytes: &[u8]) -> Option<Cow<'_, str>> {
 /// error names the first invalid line.
 pub(crate) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     let units = match bytes {
-        [0xff, 0xfe, rest @ ..] => units(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => units(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => utf16_units(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16_units(rest, u16::from_be_bytes),
         _ => return utf8(bytes).map(Cow::Borrowed),
     };
 
@@ -35,20 +35,23 @@ pub(crate) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     Ok(Cow::Owned(text))
 }
 
-/// Splits bytes into UTF-16 code units. A trailing odd byte becomes a lone surrogate, which fails to decode.
-fn units(bytes: &[u8], read: fn([u8; 2]) -> u16) -> impl Iterator<Item = u16> {
-    bytes.chunks(2).map(move |unit| unit.try_into().map_or(0xdc00, read))
+/// Splits bytes into UTF-16 code units. A trailing odd byte becomes a lone surrogate, so that decoding fails there.
+fn utf16_units(bytes: &[u8], from_bytes: fn([u8; 2]) -> u16) -> impl Iterator<Item = u16> {
+    const LONE_SURROGATE: u16 = 0xdc00;
+
+    bytes.chunks(2).map(move |pair| pair.try_into().map_or(LONE_SURROGATE, from_bytes))
 }
 
 fn utf8(bytes: &[u8]) -> Result<&str, DecodeError> {
     str::from_utf8(bytes).map_err(|error| {
-        let wrong = bytes[error.valid_up_to()];
+        let invalid_byte = bytes[error.valid_up_to()];
         let line = line_after(&bytes[..error.valid_up_to()]);
-        let message = format!("byte {wrong:#04x} is not UTF-8 text; save the file as UTF-8");
+        let message = format!("byte {invalid_byte:#04x} is not UTF-8 text; save the file as UTF-8");
         DecodeError { line, message }
     })
 }
 
+/// The 1-based number of the line in which `text` ends.
 fn line_after(text: &[u8]) -> u64 {
     1 + text.iter().filter(|byte| **byte == b'\n').count() as u64
 }

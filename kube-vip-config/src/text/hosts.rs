@@ -37,7 +37,9 @@ pub(crate) fn address_and_port(text: &str) -> Option<(&str, Option<&str>)> {
     (!address.is_empty() && !has_invalid_port).then_some((address, port))
 }
 
-/// The first syntax error in a peer list. The list for the local host must name a single host.
+/// Returns the first error in a comma-separated list of `id:address[:port]`, without parsing the addresses. All entries
+/// with the same id must have the same port. If the list `is_local`, it describes this host, and so must have only one
+/// id.
 pub(crate) fn peer_list_error(text: &str, is_local: bool) -> Option<String> {
     let mut ports_by_id = BTreeMap::new();
     for word in words::list(text) {

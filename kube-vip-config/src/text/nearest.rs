@@ -1,19 +1,24 @@
 //! Spelling suggestions for unknown keys.
 
-/// The closest known word by edit distance, if `word` is plausibly a typo of it.
+/// The known word with the smallest edit distance to `word`, ignoring case, if `word` is plausibly a typo of it.
 pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     const MAX_COMPARED_CHARS: usize = 64;
+    const CHARS_PER_EDIT: usize = 3;
     const MAX_EDITS: usize = 3;
 
     let word: String = word.to_lowercase().chars().take(MAX_COMPARED_CHARS).collect();
-    // A typo may have one edit for every three characters.
-    let allowed_edits = |candidate: &str| candidate.len().div_ceil(3).min(MAX_EDITS);
-    known
-        .iter()
-        .map(|candidate| (strsim::osa_distance(&word, &candidate.to_lowercase()), *candidate))
-        .filter(|(distance, candidate)| *distance <= allowed_edits(candidate))
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, candidate)| candidate)
+
+    let mut best = None;
+    let mut best_distance = usize::MAX;
+    for &candidate in known {
+        let distance = strsim::osa_distance(&word, &candidate.to_lowercase());
+        let allowed_edits = candidate.len().div_ceil(CHARS_PER_EDIT).min(MAX_EDITS);
+        if distance <= allowed_edits && distance < best_distance {
+            best = Some(candidate);
+            best_distance = distance;
+        }
+    }
+    best
 }
 
 #[cfg(test)]

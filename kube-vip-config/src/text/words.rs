@@ -42,6 +42,9 @@ pub fn network(text: &str) -> Option<IpNet> {
 
 /// Parses like Go's `time.ParseDuration` (`300ms`, `1.5s`, `1h30m`, `0`), rounding down to milliseconds.
 pub fn milliseconds(text: &str) -> Option<u64> {
+    /// About a century, which is well within the millisecond precision of `f64`.
+    const MAX_MILLIS: f64 = 3.2e12;
+
     let mut rest = text.trim();
     if rest.is_empty() {
         return None;
@@ -51,19 +54,19 @@ pub fn milliseconds(text: &str) -> Option<u64> {
     }
 
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let mut total = 0.0;
+    let mut total_millis = 0.0;
+    // Each round consumes one number and its unit.
     while !rest.is_empty() {
         let number_end = rest.find(|c| !is_numeric(c))?;
         let number: f64 = rest[..number_end].parse().ok()?;
         rest = &rest[number_end..];
 
         let unit_end = rest.find(is_numeric).unwrap_or(rest.len());
-        total += number * milliseconds_per(&rest[..unit_end])?;
+        total_millis += number * milliseconds_per(&rest[..unit_end])?;
         rest = &rest[unit_end..];
     }
 
-    // Limit to about a century, well within the millisecond precision of `f64`.
-    (total < 3.2e12).then_some(total as u64)
+    (total_millis < MAX_MILLIS).then_some(total_millis as u64)
 }
 
 fn milliseconds_per(unit: &str) -> Option<f64> {

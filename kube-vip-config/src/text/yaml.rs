@@ -41,7 +41,8 @@ pub(crate) struct SyntaxError {
     pub(crate) message: String,
 }
 
-/// Reads one document.
+/// Parses one YAML document into a tree with line numbers, within limits on its size and depth. The error is worded for
+/// users.
 pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
     let options = options! {
         // Allows 10,000 load balancers with 10 backends each, but stops alias bombs and stack overflows.
@@ -59,7 +60,7 @@ pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
             max_total_replayed_events: 200_000,
             max_replay_stack_depth: 16,
         },
-        // Keeps ids like 007 as strings. Readers parse YAML 1.1 booleans where they expect one.
+        // Keep values like `007` and `yes` as strings. Callers that expect a boolean parse `yes` themselves.
         leading_zero_numbers_as_strings: true,
         allow_numeric_underscores: false,
         strict_booleans: true,
@@ -73,16 +74,25 @@ pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
     })
 }
 
-/// Rewrites a YAML library error for users, without references to the library's options.
+/// Rewrites an error message of the YAML library for users. An unknown one only loses its location and line breaks.
 fn reword(message: &str) -> String {
     if let Some(rest) = message.strip_prefix("duplicate mapping key: ") {
         let key = rest.split(',').next().unwrap_or(rest);
         return format!("the key {} appears twice; remove one of them", quote(key));
     }
+    if let Some(advice) = advice_for(message) {
+        return advice.to_owned();
+    }
 
-    // "ecursive reference" lacks its first letter, to match in either case.
+    let without_location = message.split(" at line ").next().unwrap_or(message);
+    let one_line = without_location.split_whitespace().collect::<Vec<_>>().join(" ");
+    format!("invalid YAML: {one_line}")
+}
+
+/// The text to show instead of a known error message of the YAML library, which is recognised by a part of its wording.
+fn advice_for(message: &str) -> Option<&'static str> {
     let has = |part: &str| message.contains(part);
-    let reworded = if has("Documents {") || has("multiple documents") {
+    let advice = if has("Documents {") || has("multiple documents") {
         "there is a second document (---); keep one"
     } else if has("Depth {") || has("recursion limit") {
         "lists and maps are nested too deep"
@@ -97,17 +107,14 @@ fn reword(message: &str) -> String {
     } else if has("alias references unknown anchor") {
         "an alias (*name) names no anchor (&name) above; put text that begins with * in quotes"
     } else if has("ecursive reference") {
+        // The first letter is left out to match both "Recursive" and "recursive".
         "an alias (*name) is recursive; replace it with its value"
     } else if has("non-finite float") {
         "a number must be finite"
     } else {
-        let message = message.split(" at line ").next().unwrap_or(message);
-        return format!(
-            "invalid YAML: {}",
-            message.split_whitespace().collect::<Vec<_>>().join(" ")
-        );
+        return None;
     };
-    reworded.to_owned()
+    Some(advice)
 }
 
 impl Entry {

@@ -28,10 +28,11 @@ impl Settings {
     /// Lists every invalid, conflicting or unsupported setting.
     pub fn manager(&self) -> Result<Manager, Vec<Problem>> {
         let mut reader = Reader { settings: self, problems: self.problems.clone() };
-        let manager = reader.manager();
+        let manager = reader.read_manager();
         if reader.problems.is_empty() { Ok(manager) } else { Err(reader.problems) }
     }
 
+    /// Whether the agents allocate addresses to Services, from their own pools or from MetalLB's.
     pub(crate) fn allocates(&self) -> bool {
         self.is_on("pools_enable") || self.is_on("metallb_enable")
     }
@@ -46,14 +47,14 @@ impl Settings {
         // The numbers are those of Go's `slog`: -4 is debug, 0 info, 4 warn and 8 error.
         Some(match self.number::<i64>("vip_loglevel") {
             ..0 => "debug",
-            // No number means warn here, because 4 meant info in Go kube-vip before v0.8.10.
+            // This includes 4, which meant info in Go kube-vip before v0.8.10. The level warn cannot be selected.
             0..8 => "info",
             _ => "error",
         })
     }
 
-    /// The instance name. The default depends on the role, because unnamed control plane and Service agents often
-    /// share a node.
+    /// The instance name, which separates agents on one host. The default depends on whether the agent handles
+    /// Services, because such an agent often shares a node with one for the control plane.
     pub fn instance(&self) -> &str {
         match self.text("instance_name") {
             "" if self.is_on("svc_enable") => "default",
@@ -63,6 +64,8 @@ impl Settings {
     }
 }
 
+/// Converts settings to typed form. Its `read_` methods record errors in `problems` and carry on, so that the user sees
+/// all errors at once.
 struct Reader<'a> {
     settings: &'a Settings,
     problems: Vec<Problem>,
@@ -71,38 +74,35 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Converts all settings of `kube-vip manager` to typed form. Errors are collected in `self.problems`, and the
     /// result is usable only if there are none.
-    fn manager(&mut self) -> Manager {
-        self.problems.extend(self.settings.unfinished());
-
+    fn read_manager(&mut self) -> Manager {
         let settings = self.settings;
-        let mode = self.mode();
-        let control_plane = settings.is_on("cp_enable").then(|| self.control_plane(mode));
+        let unsupported_settings = settings.unfinished();
+        self.problems.extend(unsupported_settings);
+
+        let mode = self.read_mode();
+        let control_plane = settings.is_on("cp_enable").then(|| self.read_control_plane(mode));
 
         // With both ARP and BGP, the control plane uses ARP and the Services use BGP.
         let has_bgp = settings.is_on("bgp_enable") && matches!(mode, Mode::Arp | Mode::Bgp);
         let services_mode = if has_bgp { Mode::Bgp } else { mode };
-
-        // Services need Kubernetes Leases, so other elections disable them.
-        let uses_leases =
-            control_plane.as_ref().is_none_or(|plane| plane.agreement == ElectionBackend::Lease);
         let services =
-            (settings.is_on("svc_enable") && uses_leases).then(|| self.services(services_mode));
+            self.serves_services(control_plane.as_ref()).then(|| self.read_services(services_mode));
 
-        self.validate_features(mode, control_plane.as_ref(), services.as_ref());
+        self.validate_enabled_features(mode, control_plane.as_ref(), services.as_ref());
         self.validate_lease_timers();
 
-        let prometheus_server = self.prometheus_server();
+        let prometheus_server = self.read_prometheus_server();
         Manager {
             node: self.node_name(),
-            instance: self.instance(),
+            instance: self.read_instance(),
             mode,
-            bgp: has_bgp.then(|| self.bgp()),
-            table: (mode == Mode::RoutingTable).then(|| self.table()),
+            bgp: has_bgp.then(|| self.read_bgp()),
+            table: (mode == Mode::RoutingTable).then(|| self.read_routing_table()),
             wireguard_namespace: (mode == Mode::WireGuard)
                 .then(|| settings.text("cp_namespace").into()),
             attaches: has_bgp && settings.is_on("bgp_attach_ip_to_interface"),
             global_scope: settings.is_on("vip_interfaceloglobal"),
-            interface: self.non_empty("vip_interface"),
+            interface: self.non_empty_text("vip_interface"),
             unlinked: self.link_down_policy(),
             dns_mode: self.dns_mode(),
             dhcp: self.dhcp(),
@@ -111,50 +111,69 @@ impl Reader<'_> {
             keeps_data_plane: settings.is_on("vip_keeponexit"),
             conflict_detection: settings.is_on("vip_conflictdetection"),
             outlier_detection: settings.is_on("vip_outlierdetection"),
-            cgroup_root: self.non_empty("vip_cgrouproot").map(PathBuf::from),
+            cgroup_root: self.non_empty_text("vip_cgrouproot").map(PathBuf::from),
             xdp_mode: self.xdp_mode(),
             label_node: settings.is_on("enable_node_labeling"),
             announce_interval: self.announce_interval(),
-            kubernetes: Kubernetes {
-                config: settings.text("k8s_config_file").into(),
-                address: self.non_empty("kubernetes_addr"),
-                detect: settings.is_on("cp_detect"),
-            },
+            kubernetes: self.kubernetes_client(),
             peer_port: self.peer_port(services.is_some()),
             prometheus_server,
             prometheus_details: settings.is_on("prometheus_details"),
-            health_check_port: self.health_check_port(prometheus_server),
-            preferred_node: control_plane.as_ref().and_then(|plane| self.preferred_node(plane)),
+            health_check_port: self.read_health_check_port(prometheus_server),
+            preferred_node: control_plane
+                .as_ref()
+                .and_then(|plane| self.read_preferred_node(plane)),
             control_plane,
             services,
         }
     }
 
-    /// Reports an error if neither the control plane nor Services are enabled, or if MetalLB compatibility is enabled
+    /// Whether this agent serves Services. They must be enabled, and since they need Kubernetes Leases, the control
+    /// plane must not use another kind of election.
+    fn serves_services(&self, control_plane: Option<&ControlPlane>) -> bool {
+        let elects_by_lease =
+            control_plane.is_none_or(|plane| plane.agreement == ElectionBackend::Lease);
+        self.settings.is_on("svc_enable") && elects_by_lease
+    }
+
+    /// The settings for reaching the Kubernetes API server.
+    fn kubernetes_client(&self) -> Kubernetes {
+        Kubernetes {
+            config: self.settings.text("k8s_config_file").into(),
+            address: self.non_empty_text("kubernetes_addr"),
+            detect: self.settings.is_on("cp_detect"),
+        }
+    }
+
+    /// Records an error if neither the control plane nor Services are enabled, or if MetalLB compatibility is enabled
     /// outside ARP mode.
-    fn validate_features(
+    fn validate_enabled_features(
         &mut self,
         mode: Mode,
         control_plane: Option<&ControlPlane>,
         services: Option<&Services>,
     ) {
         if services.is_some_and(|services| services.metallb.is_some()) && mode != Mode::Arp {
-            self.refuse(
+            self.record_error(
                 "metallb_enable",
                 "needs vip_arp; MetalLB's objects decide which addresses use BGP",
             );
         }
         if control_plane.is_none() && services.is_none() {
-            self.refuse("cp_enable", "no feature is enabled; set --controlplane or --services");
+            self.record_error(
+                "cp_enable",
+                "no feature is enabled; set --controlplane or --services",
+            );
         }
     }
 
-    fn refuse(&mut self, name: &str, message: impl Into<String>) {
+    /// Records an error in the setting `name`, at the flag, variable or file line that has set it.
+    fn record_error(&mut self, name: &str, message: impl Into<String>) {
         let place = self.settings.value(name).place();
         self.problems.push(Problem { place, message: message.into() });
     }
 
-    fn non_empty(&self, name: &str) -> Option<String> {
+    fn non_empty_text(&self, name: &str) -> Option<String> {
         Some(self.settings.text(name).to_owned()).filter(|text| !text.is_empty())
     }
 
@@ -168,9 +187,10 @@ impl Reader<'_> {
     }
 
     fn node_name(&self) -> String {
-        self.non_empty("vip_nodename").unwrap_or_else(host_name).to_lowercase()
+        self.non_empty_text("vip_nodename").unwrap_or_else(host_name).to_lowercase()
     }
 
+    /// The time between gratuitous ARP announcements. A `vip_arpRate` below 500 ms selects the default of 3 s.
     fn announce_interval(&self) -> Duration {
         let milliseconds: u64 = self.settings.number("vip_arpRate");
         Duration::from_millis(if milliseconds < 500 { 3000 } else { milliseconds })
@@ -179,10 +199,10 @@ impl Reader<'_> {
     /// Reads what happens when the VIP's interface is down: how long the owner waits before giving up the VIP, and
     /// whether an interface that is not up is tolerated.
     fn link_down_policy(&self) -> LinkDownPolicy {
-        let waits = self.settings.is_on("vip_loseleadership");
+        let has_grace_period = self.settings.is_on("vip_loseleadership");
         let timeout = self.seconds("vip_loseleadership_timeout_seconds");
         LinkDownPolicy {
-            patience: if waits { timeout } else { Duration::ZERO },
+            patience: if has_grace_period { timeout } else { Duration::ZERO },
             alone: self.settings.is_on("vip_allow_interface_not_up"),
         }
     }
@@ -197,72 +217,86 @@ impl Reader<'_> {
     }
 
     fn xdp_mode(&self) -> XdpMode {
-        let word = self.settings.text("vip_xdpmode");
-        XdpMode::ALL
-            .iter()
-            .find(|(known, _)| *known == word)
-            .map_or(XdpMode::Auto, |(_, mode)| *mode)
+        let configured = self.settings.text("vip_xdpmode");
+        for (name, mode) in XdpMode::ALL {
+            if name == configured {
+                return mode;
+            }
+        }
+        XdpMode::Auto
     }
 
-    /// The enabled announcement mode. After a reported error, the result only lets validation continue.
-    fn mode(&mut self) -> Mode {
-        let modes = [
+    /// Reads how VIPs are announced. If no mode or conflicting modes are enabled, records an error and returns some
+    /// mode, so that validation can continue.
+    fn read_mode(&mut self) -> Mode {
+        let modes_by_setting = [
             ("vip_arp", Mode::Arp),
             ("bgp_enable", Mode::Bgp),
             ("vip_routingtable", Mode::RoutingTable),
             ("vip_wireguard", Mode::WireGuard),
         ];
-        let enabled = modes.into_iter().filter(|(name, _)| self.settings.is_on(name));
+        let enabled: Vec<(&str, Mode)> =
+            modes_by_setting.into_iter().filter(|(name, _)| self.settings.is_on(name)).collect();
 
-        match enabled.collect::<Vec<_>>()[..] {
+        match enabled[..] {
             [(_, mode)] => mode,
             // This is the only valid pair: Services may use BGP beside ARP.
             [(_, Mode::Arp), (_, Mode::Bgp)] if self.settings.is_on("svc_enable") => Mode::Arp,
             [] => {
                 let message = "no announcement mode is enabled; set --arp, --bgp, --table or \
                                --wireguard";
-                self.refuse("vip_arp", message);
+                self.record_error("vip_arp", message);
                 Mode::Arp
             }
-            [(one, mode), (other, _), ..] => {
-                self.refuse(other, format!("conflicts with {one}; enable only one mode"));
-                mode
+            [(first_setting, first_mode), (second_setting, _), ..] => {
+                let message = format!("conflicts with {first_setting}; enable only one mode");
+                self.record_error(second_setting, message);
+                first_mode
             }
         }
     }
 
     /// Validates and returns the instance name, which separates agents on one node.
-    fn instance(&mut self) -> String {
+    fn read_instance(&mut self) -> String {
         let name = self.settings.instance().to_owned();
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         if name.len() > 243 || !name.chars().all(is_allowed) {
             let message = "must be up to 243 letters, digits, dots, dashes and underscores";
-            self.refuse("instance_name", message);
+            self.record_error("instance_name", message);
         }
         name
     }
 
-    fn prometheus_server(&mut self) -> Option<SocketAddr> {
-        let text = self.non_empty("prometheus_server")?;
+    /// Reads the listen address of the metrics server; `None` if it is empty, or invalid, which is recorded as an
+    /// error.
+    fn read_prometheus_server(&mut self) -> Option<SocketAddr> {
+        let text = self.non_empty_text("prometheus_server")?;
         let address = listen_address(&text);
         if address.is_none() {
             let shown = quote(&text);
             let message = format!("{shown} is invalid: expected IP:PORT or :PORT, e.g. :2112");
-            self.refuse("prometheus_server", message);
+            self.record_error("prometheus_server", message);
         }
         address
     }
 
     /// Reads the port of the health endpoint; 0 disables it. It must differ from the port of `prometheus`, the metrics
     /// server.
-    fn health_check_port(&mut self, prometheus: Option<SocketAddr>) -> Option<u16> {
+    fn read_health_check_port(&mut self, prometheus: Option<SocketAddr>) -> Option<u16> {
         let name = "health_check_port";
-        let port = Some(self.settings.number::<u16>(name)).filter(|port| *port > 0)?;
+        let port: u16 = self.settings.number(name);
+        if port == 0 {
+            return None;
+        }
+
         if u32::from(port) < MIN_HEALTH_PORT {
-            self.refuse(name, format!("{port} is too low: the minimum is {MIN_HEALTH_PORT}"));
+            self.record_error(name, format!("{port} is too low: the minimum is {MIN_HEALTH_PORT}"));
         }
         if prometheus.is_some_and(|server| server.port() == port) {
-            self.refuse(name, "conflicts with prometheus_server, which serves the same endpoints");
+            self.record_error(
+                name,
+                "conflicts with prometheus_server, which serves the same endpoints",
+            );
         }
         Some(port)
     }
@@ -277,28 +311,31 @@ impl Reader<'_> {
 
     /// Whether one elected node announces the control plane's VIP, rather than all nodes.
     ///
-    /// As in Go kube-vip, ARP always elects, BGP on request, and routing table mode never. An election type other than
-    /// `kubernetes`, such as Raft or etcd, implies an election.
+    /// As in Go kube-vip, a VIP that is not routed always has an election, one in BGP mode on request, and one in
+    /// routing table mode never. Choosing Raft, etcd or VRRP implies an election in any mode.
     fn elects_control_plane(&self) -> bool {
         let settings = self.settings;
-        let is_routed = settings.is_on("bgp_enable") || settings.is_on("vip_routingtable");
-        let is_on_link = !is_routed || settings.is_on("vip_arp");
+        let has_routing = settings.is_on("bgp_enable") || settings.is_on("vip_routingtable");
+        // If ARP is enabled beside BGP, the control plane uses ARP.
+        let is_routed = has_routing && !settings.is_on("vip_arp");
+
         let elects_for_bgp = settings.is_on("bgp_enable") && settings.is_on("vip_leaderelection");
-        let has_own_election = settings.text("vip_leaderelectiontype") != "kubernetes";
-        is_on_link || elects_for_bgp || has_own_election
+        let elects_without_lease = settings.text("vip_leaderelectiontype") != "kubernetes";
+        !is_routed || elects_for_bgp || elects_without_lease
     }
 
     /// Reads the settings of the control plane's VIP: its addresses, its election, and whether and how connections are
     /// balanced across the API servers.
-    fn control_plane(&mut self, mode: Mode) -> ControlPlane {
+    fn read_control_plane(&mut self, mode: Mode) -> ControlPlane {
         let settings = self.settings;
-        let (vips, names) = self.vips();
-        let agreement = self.election(mode, &vips);
-        let needs_balancer = match &agreement {
+        let (vips, dns_names) = self.read_vips();
+        let election = self.read_election(mode, &vips);
+
+        let needs_balancer = match &election {
             ElectionBackend::Lease | ElectionBackend::Vrrp(_) => {
                 settings.is_on("lb_enable") || mode == Mode::WireGuard
             }
-            // The Raft-elected owner's own API server may be down.
+            // Raft may elect a node whose own API server is down, so connections must be able to reach the others.
             ElectionBackend::Raft(_) => true,
             // etcd provides no node list to balance across.
             ElectionBackend::Etcd(_) => false,
@@ -307,59 +344,66 @@ impl Reader<'_> {
         ControlPlane {
             announce: mode.announce(),
             elected: self.elects_control_plane(),
-            ddns: self.ddns(mode, &names),
+            ddns: self.read_ddns(mode, &dns_names),
             vips,
-            names,
+            names: dns_names,
             port: settings.number("port"),
-            lease: self.lease("vip_leasename", settings.text("vip_leaseannotations")),
-            agreement,
+            lease: self.read_lease("vip_leasename", settings.text("vip_leaseannotations")),
+            agreement: election,
             balancer: needs_balancer.then(|| self.balancer()),
-            health: self.health(),
+            health: self.read_health_check(),
         }
     }
 
-    /// Splits the configured VIPs into IP addresses and DNS names.
-    fn vips(&mut self) -> (Vec<IpAddr>, Vec<String>) {
-        let name = if self.settings.text("address").is_empty() { "vip_address" } else { "address" };
-        let mut vips: Vec<IpAddr> = Vec::new();
-        let mut names = Vec::new();
+    /// Reads the control plane's VIPs from `address`, or from its older name `vip_address`, and returns the IP
+    /// addresses and the DNS names. Records an error for each invalid entry, and validates `vip_subnet` too.
+    fn read_vips(&mut self) -> (Vec<IpAddr>, Vec<String>) {
+        let setting =
+            if self.settings.text("address").is_empty() { "vip_address" } else { "address" };
+        let text = self.settings.text(setting);
 
-        for word in words::list(self.settings.text(name)) {
+        let mut vips: Vec<IpAddr> = Vec::new();
+        let mut dns_names = Vec::new();
+        for word in words::list(text) {
             match word.parse::<IpAddr>() {
                 Ok(vip) if vip.is_unspecified() => {
-                    self.refuse(name, "to get the VIP by DHCP, use a DNS name and set vip_ddns");
+                    self.record_error(
+                        setting,
+                        "to get the VIP by DHCP, use a DNS name and set vip_ddns",
+                    );
                 }
                 Ok(vip) if vips.contains(&vip) => {
-                    self.refuse(name, format!("{vip} is listed twice; remove one"));
+                    self.record_error(setting, format!("{vip} is listed twice; remove one"));
                 }
                 Ok(vip) => vips.push(vip),
-                Err(_) if looks_like_a_name(word) => names.push(word.to_owned()),
+                Err(_) if looks_like_a_name(word) => dns_names.push(word.to_owned()),
                 Err(_) => {
                     let message =
                         format!("{} is invalid: expected an IP address or DNS name", quote(word));
-                    self.refuse(name, message);
+                    self.record_error(setting, message);
                 }
             }
         }
 
-        if self.settings.text(name).is_empty() {
-            self.refuse("address", "missing; set the virtual IP of the control plane");
+        if text.is_empty() {
+            self.record_error("address", "missing; set the virtual IP of the control plane");
         }
         self.validate_subnet();
-        (vips, names)
+        (vips, dns_names)
     }
 
-    /// Validates `vip_subnet`, although VIPs are always assigned as /32 or /128.
+    /// Records an error for the first entry of `vip_subnet` that is neither a prefix length nor `auto`.
     fn validate_subnet(&mut self) {
         let mut lengths = words::list(self.settings.text("vip_subnet"));
         if let Some(word) = lengths.find(|word| *word != "auto" && !is_prefix_length(word)) {
             let message = format!("{} is invalid: expected a prefix length, like 32", quote(word));
-            self.refuse("vip_subnet", message);
+            self.record_error("vip_subnet", message);
         }
     }
 
-    /// Reads the Lease that `setting` names, with the common timers. `annotations` is a JSON object, or empty.
-    fn lease(&mut self, setting: &str, annotations: &str) -> Lease {
+    /// Reads the Lease that `setting` names as `NAME` or `NAMESPACE/NAME`, with the timers that all Leases share.
+    /// `annotations` is a JSON object, or empty.
+    fn read_lease(&mut self, setting: &str, annotations: &str) -> Lease {
         let settings = self.settings;
         let text = settings.text(setting);
         let (namespace, name) = match text.split_once('/') {
@@ -379,51 +423,56 @@ impl Reader<'_> {
 
         if name.is_empty() || lease.namespace.as_ref().is_some_and(String::is_empty) {
             let message = format!("{} is invalid: expected NAME or NAMESPACE/NAME", quote(text));
-            self.refuse(setting, message);
+            self.record_error(setting, message);
         }
         lease
     }
 
     /// Validates the Lease timers: an owner must have time to retry, and must give up before others take over.
     fn validate_lease_timers(&mut self) {
-        let lease: u64 = self.settings.number("vip_leaseduration");
-        let renew: u64 = self.settings.number("vip_renewdeadline");
-        let retry: u64 = self.settings.number("vip_retryperiod");
+        let duration: u64 = self.settings.number("vip_leaseduration");
+        let renew_deadline: u64 = self.settings.number("vip_renewdeadline");
+        let retry_period: u64 = self.settings.number("vip_retryperiod");
 
-        if retry == 0 {
-            self.refuse("vip_retryperiod", "must be at least 1 second");
+        if retry_period == 0 {
+            self.record_error("vip_retryperiod", "must be at least 1 second");
         }
-        // Retries have up to 20% jitter.
-        if renew * 5 <= retry * 6 {
-            let message = format!("{renew} s must be more than 1.2 × vip_retryperiod, {retry} s");
-            self.refuse("vip_renewdeadline", message);
+
+        // Retries have up to 20% jitter, so the deadline must exceed 6/5 of the retry period.
+        if renew_deadline * 5 <= retry_period * 6 {
+            let message = format!(
+                "{renew_deadline} s must be more than 1.2 × vip_retryperiod, {retry_period} s"
+            );
+            self.record_error("vip_renewdeadline", message);
         }
-        if lease <= renew {
-            let message = format!("{lease} s must be more than vip_renewdeadline, {renew} s");
-            self.refuse("vip_leaseduration", message);
+
+        if duration <= renew_deadline {
+            let message =
+                format!("{duration} s must be more than vip_renewdeadline, {renew_deadline} s");
+            self.record_error("vip_leaseduration", message);
         }
     }
 
     /// Reads the settings of the load balancer in front of the API servers. Its health checks run every 5 seconds by
     /// default.
-    fn balancer(&mut self) -> Balancer {
+    fn balancer(&self) -> Balancer {
         let interval = self
             .non_zero_seconds("backend_health_check_interval")
             .unwrap_or(Duration::from_secs(5));
-        let forwarding = forwarding(self.settings.text("lb_fwdmethod")).unwrap_or_default();
+        let forwarding = parse_forwarding(self.settings.text("lb_fwdmethod")).unwrap_or_default();
         Balancer { port: self.settings.number("lb_port"), forwarding, interval }
     }
 
     /// Reads the HTTP health check of the control plane; `None` if no URL is set.
-    fn health(&mut self) -> Option<HealthCheck> {
+    fn read_health_check(&mut self) -> Option<HealthCheck> {
         let name = "control_plane_health_check_address";
-        let url = self.non_empty(name)?;
+        let url = self.non_empty_text(name)?;
         if !["http://", "https://"].iter().any(|scheme| url.starts_with(scheme)) {
             let message = format!(
                 "{} is invalid: expected a URL starting with http:// or https://",
                 quote(&url)
             );
-            self.refuse(name, message);
+            self.record_error(name, message);
         }
 
         Some(HealthCheck {
@@ -431,27 +480,27 @@ impl Reader<'_> {
             period: self.seconds("control_plane_health_check_period_seconds"),
             timeout: self.seconds("control_plane_health_check_timeout_seconds"),
             failures: self.settings.number("control_plane_health_check_failure_threshold"),
-            ca: self.non_empty("control_plane_health_check_ca_path").map(PathBuf::from),
+            ca: self.non_empty_text("control_plane_health_check_ca_path").map(PathBuf::from),
         })
     }
 
     /// Reads a comma-separated list; `None` if it is empty.
-    fn names(&self, name: &str) -> Option<Vec<String>> {
+    fn non_empty_list(&self, name: &str) -> Option<Vec<String>> {
         let names: Vec<String> = words::list(self.settings.text(name)).map(str::to_owned).collect();
         (!names.is_empty()).then_some(names)
     }
 
     /// Parses the setting `name` as a list of CIDRs, and reports the invalid ones. Returns `None` if the setting gives
     /// no list.
-    fn networks(&mut self, name: &str) -> Option<Vec<IpNet>> {
+    fn read_networks(&mut self, name: &str) -> Option<Vec<IpNet>> {
         let mut networks = Vec::new();
-        for word in self.names(name)? {
+        for word in self.non_empty_list(name)? {
             match words::network(&word) {
                 Some(network) => networks.push(network),
                 None => {
                     let message =
                         format!("{} is invalid: expected a CIDR, e.g. 10.0.0.0/24", quote(&word));
-                    self.refuse(name, message);
+                    self.record_error(name, message);
                 }
             }
         }
@@ -459,7 +508,7 @@ impl Reader<'_> {
     }
 
     /// Reads the settings for LoadBalancer Services, whose VIPs are announced in the given `mode`.
-    fn services(&mut self, mode: Mode) -> Services {
+    fn read_services(&mut self, mode: Mode) -> Services {
         let settings = self.settings;
         // WireGuard needs an election per Service, because with `externalTrafficPolicy: Local` a tunnel must be on a
         // node with the Service's Pods.
@@ -467,39 +516,52 @@ impl Reader<'_> {
         // As in Go kube-vip, all nodes announce routed addresses, except in table mode with leader election.
         let elected = !mode.is_routed()
             || (mode == Mode::RoutingTable && settings.is_on("vip_leaderelection"));
+        // VIPs are spread over several Leases only if all Services share an election.
+        let lease_count = if elected && !elect_each { settings.number("svc_leases") } else { 1 };
+        let no_annotations = "";
 
         Services {
             announce: mode.announce(),
             elected,
-            lease: self.lease("svc_leasename", ""),
-            leases: if elect_each || !elected { 1 } else { settings.number("svc_leases") },
+            lease: self.read_lease("svc_leasename", no_annotations),
+            leases: lease_count,
             elect_each,
             elect_on_demand: settings.is_on("per_service_election_on_demand"),
-            namespace: self.non_empty("svc_namespace"),
+            namespace: self.non_empty_text("svc_namespace"),
             interface: VipInterface::read(settings.text("vip_servicesinterface")),
-            networks: self.networks("svc_allowed_networks"),
-            interfaces: self.names("svc_allowed_interfaces"),
+            networks: self.read_networks("svc_allowed_networks"),
+            interfaces: self.non_empty_list("svc_allowed_interfaces"),
             guards: settings.is_on("enable_service_security"),
             announce_only: settings.is_on("svc_announce_only"),
             allow_without_endpoints: settings.is_on("svc_allow_without_endpoints"),
             writes: !settings.is_on("disable_service_updates"),
-            class: Class {
-                name: settings.text("lb_class_name").to_owned(),
-                required: settings.is_on("lb_class_only"),
-                legacy: settings.is_on("lb_class_legacy_handling"),
-            },
+            class: self.load_balancer_class(),
             dhcp_limit: self.dhcp_limit(),
             upnp: settings.is_on("enable_upnp"),
-            egress: self.egress(),
-            mirror: self.non_empty("mirror_dest_interface"),
-            prefixes: self.prefixes(),
+            egress: self.read_egress(),
+            mirror: self.non_empty_text("mirror_dest_interface"),
+            prefixes: self.subnet_prefix_lengths(),
             metallb: settings
                 .is_on("metallb_enable")
                 .then(|| settings.text("metallb_namespace").to_owned()),
-            pools: settings.allocates().then(|| Name {
-                namespace: settings.text("KUBEVIP_NAMESPACE").into(),
-                name: settings.text("KUBEVIP_CONFIG_MAP").into(),
-            }),
+            pools: settings.allocates().then(|| self.pools_config_map()),
+        }
+    }
+
+    /// The settings that select Services by their `loadBalancerClass`.
+    fn load_balancer_class(&self) -> Class {
+        Class {
+            name: self.settings.text("lb_class_name").to_owned(),
+            required: self.settings.is_on("lb_class_only"),
+            legacy: self.settings.is_on("lb_class_legacy_handling"),
+        }
+    }
+
+    /// The name of the ConfigMap with the address pools.
+    fn pools_config_map(&self) -> Name {
+        Name {
+            namespace: self.settings.text("KUBEVIP_NAMESPACE").into(),
+            name: self.settings.text("KUBEVIP_CONFIG_MAP").into(),
         }
     }
 }
@@ -508,9 +570,9 @@ fn is_prefix_length(word: &str) -> bool {
     word.trim_start_matches('/').parse::<u8>().is_ok_and(|length| length <= 128)
 }
 
-/// Parses Go kube-vip's `lb_fwdmethod`.
-pub(super) fn forwarding(word: &str) -> Option<Forwarding> {
-    // `local` is the default in Go-generated manifests, where it does not mean local backends only.
+/// Parses `lb_fwdmethod`, the forwarding method of the control plane's load balancer; `None` if it is unknown.
+pub(super) fn parse_forwarding(word: &str) -> Option<Forwarding> {
+    // Go kube-vip writes `local` into manifests by default, and does not mean that only local backends are used.
     if word == "local" {
         return Some(Forwarding::Auto);
     }

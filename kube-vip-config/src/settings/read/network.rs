@@ -17,20 +17,21 @@ impl Reader<'_> {
         Dhcp { families, attempts: self.settings.number("dhcp_backoff_attempts") }
     }
 
-    /// Whether the control plane's DNS `names` get their addresses by DHCP. Refuses what would prevent that.
-    pub(super) fn ddns(&mut self, mode: Mode, names: &[String]) -> bool {
+    /// Whether the control plane's DNS `names` get their addresses by DHCP (dynamic DNS). If so, records an error
+    /// unless the mode is ARP and all names are valid.
+    pub(super) fn read_ddns(&mut self, mode: Mode, names: &[String]) -> bool {
         if !self.settings.is_on("vip_ddns") || names.is_empty() {
             return false;
         }
 
         if mode != Mode::Arp {
-            self.refuse(
+            self.record_error(
                 "vip_ddns",
                 "needs ARP mode (--arp), because a leased address belongs to one link",
             );
         }
         if let Some(name) = names.iter().find(|name| !is_dns_name(name)) {
-            self.refuse(
+            self.record_error(
                 "vip_ddns",
                 format!("invalid DNS name {}: labels have 1 to 63 characters", quote(name)),
             );
@@ -42,7 +43,7 @@ impl Reader<'_> {
     /// networks of Services, which suggests that not all namespaces are trusted.
     pub(super) fn dhcp_limit(&self) -> usize {
         let is_default = self.settings.value("svc_dhcp_limit").origin == Origin::Default;
-        let restricts_services = self.names("svc_allowed_networks").is_some();
+        let restricts_services = self.non_empty_list("svc_allowed_networks").is_some();
         if is_default && restricts_services {
             RESTRICTED_DHCP_LIMIT
         } else {
@@ -50,10 +51,10 @@ impl Reader<'_> {
         }
     }
 
-    pub(super) fn egress(&mut self) -> EgressSettings {
+    pub(super) fn read_egress(&mut self) -> EgressSettings {
         EgressSettings {
-            pod_networks: self.networks("egress_podcidr"),
-            service_networks: self.networks("egress_servicecidr"),
+            pod_networks: self.read_networks("egress_podcidr"),
+            service_networks: self.read_networks("egress_servicecidr"),
             // Go kube-vip gives this setting the opposite of the meaning that its name suggests.
             forbids_internal: self.settings.is_on("egress_enableinternalsnat"),
             clean: self.settings.is_on("egress_clean"),
@@ -62,7 +63,7 @@ impl Reader<'_> {
 
     /// The prefix lengths in `vip_subnet`: the first entry for IPv4, and the second for IPv6. An entry that is absent
     /// or not a number gives `None`.
-    pub(super) fn prefixes(&self) -> [Option<u8>; 2] {
+    pub(super) fn subnet_prefix_lengths(&self) -> [Option<u8>; 2] {
         let mut lengths = words::list(self.settings.text("vip_subnet"))
             .map(|word| word.trim_start_matches('/').parse().ok());
         let ipv4 = lengths.next().flatten();
