@@ -68,7 +68,7 @@ pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) -
 /// Stores a marker in the flow cache, which says that this handshake's record is in the half-open table `HALF4` and not
 /// in the cache itself.
 #[inline(always)]
-pub(crate) fn refer_to_table<F: Family>(flow: &F::Tuple) {
+pub(crate) fn mark_handshake_in_table<F: Family>(flow: &F::Tuple) {
     if let Some([addresses, ports]) = tuple_words::<F>(flow) {
         cache_flow(addresses, ports, HANDSHAKES, IN_TABLE, 0);
     }

@@ -58,7 +58,7 @@ fn one_if_set(flags: u16, flag: u16) -> u32 {
 /// Returns the handshake events to count, as a bit mask, for a SYN that repeats a half-open flow with these flags. If
 /// the backend has answered that flow, only its next answer can tell whether the SYN opens another connection.
 #[inline(always)]
-pub(crate) fn of_repeated_syn(flow_flags: u16) -> u32 {
+pub(crate) fn events_of_repeated_syn(flow_flags: u16) -> u32 {
     let is_unanswered = one_if_set(!flow_flags, flow::ANSWERED);
     RETRIED + is_unanswered * OPENED
 }
@@ -66,7 +66,7 @@ pub(crate) fn of_repeated_syn(flow_flags: u16) -> u32 {
 /// Returns the handshake events to count, as a bit mask, when a NAT flow's state bits change from `old` to `new`. The
 /// backend's first reply is `ANSWERED`, or `REFUSED` if it is a reset. The client's last ACK is `COMPLETED`.
 #[inline(always)]
-pub(crate) fn of_nat(old: u16, new: u16, is_reply: bool) -> u32 {
+pub(crate) fn events_of_nat_change(old: u16, new: u16, is_reply: bool) -> u32 {
     // Each condition is 0 or 1, so that a multiplication selects its event without a branch.
     let gained = new & !old;
     let is_refused = one_if_set(gained, RESET) & one_if_set(!old, REPLIED) & u32::from(is_reply);

@@ -63,7 +63,7 @@ impl Client {
             }
         };
 
-        maps::may_use(frontend_id, first_address, source::bits(is_v4, prefix_length))
+        maps::source_ranges_cover(frontend_id, first_address, source::bits(is_v4, prefix_length))
     }
 
     /// Returns the source address that the socket is assumed to use towards `vip`: this host's address of the same

@@ -364,7 +364,7 @@ pub trait Family {
     /// The state of a NAT entry.
     fn nat_state(tuple: &Self::Tuple) -> Option<NatState>;
     /// The key of a NAT entry's opposite direction.
-    fn nat_other(tuple: &Self::Tuple) -> Option<Self::Tuple>;
+    fn nat_opposite_key(tuple: &Self::Tuple) -> Option<Self::Tuple>;
     /// Builds a NAT map value.
     fn nat_value(to: &Translation<Self::Bytes>) -> Self::Nat;
     /// Inserts a NAT entry. Returns false if it exists or the insert fails.

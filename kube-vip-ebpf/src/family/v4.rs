@@ -388,7 +388,7 @@ impl Family for V4 {
     /// Returns the key of a NAT entry's opposite direction, which is the rewritten tuple with source and destination
     /// swapped.
     #[inline(always)]
-    fn nat_other(tuple: &Tuple4) -> Option<Tuple4> {
+    fn nat_opposite_key(tuple: &Tuple4) -> Option<Tuple4> {
         maps::read(&NAT4_REF, tuple, |nat| {
             let ports = Ports {
                 source: nat.destination_port,

@@ -353,7 +353,7 @@ impl Family for V6 {
     /// Returns the key of a NAT entry's opposite direction, which is the rewritten tuple with source and destination
     /// swapped.
     #[inline(always)]
-    fn nat_other(tuple: &Tuple6) -> Option<Tuple6> {
+    fn nat_opposite_key(tuple: &Tuple6) -> Option<Tuple6> {
         maps::read(&NAT6_REF, tuple, |nat| {
             let ports = Ports {
                 source: nat.destination_port,

@@ -197,7 +197,7 @@ fn record_half_open<F: Family>(
     if is_new_to_cache && flow_cache::add_handshake::<F>(flow, endpoint) {
         return Some(());
     }
-    flow_cache::refer_to_table::<F>(flow);
+    flow_cache::mark_handshake_in_table::<F>(flow);
     F::half().insert(flow, endpoint, OVERWRITE).ok()
 }
 
@@ -238,7 +238,7 @@ fn reserve_reply_tuple<F: Family>(flow: &F::Tuple, reply: &F::Tuple, backend: u3
         if is_same_flow {
             handshake::count(
                 backend_id::<F>(existing),
-                handshake::of_repeated_syn(existing.marks()),
+                handshake::events_of_repeated_syn(existing.marks()),
             );
         }
         is_same_flow

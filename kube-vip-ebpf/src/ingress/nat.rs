@@ -211,7 +211,7 @@ fn renew<F: Family>(
 #[inline(always)]
 fn count_handshake<F: Family>(entry: &F::Nat, new_state: u16) {
     if entry.tracking().state & nat::ESTABLISHED == 0 {
-        let events = handshake::of_nat(entry.tracking().state, new_state, entry.is_reply());
+        let events = handshake::events_of_nat_change(entry.tracking().state, new_state, entry.is_reply());
         handshake::count(entry.backend(), events);
     }
 }

@@ -161,7 +161,7 @@ fn reclaim<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: bool) -> bool
         return false;
     }
 
-    if let Some(client_tuple) = F::nat_other(reply) {
+    if let Some(client_tuple) = F::nat_opposite_key(reply) {
         F::nat_remove(&client_tuple);
     }
     F::nat_remove(reply)

@@ -85,7 +85,7 @@ pub(super) fn record_flow<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint
     match maps::in_place(F::half(), reply) {
         // A half-open record for the same backend means that the client has repeated its first packet.
         Some(earlier) if backend_id::<F>(earlier) == id => {
-            handshake::count(id, handshake::of_repeated_syn(earlier.marks()));
+            handshake::count(id, handshake::events_of_repeated_syn(earlier.marks()));
         }
         _ => {
             let reply_record = &*endpoint;
@@ -102,7 +102,7 @@ pub(super) fn record_flow<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint
     }
 
     // Tell the flow cache that this handshake's record is in the half-open table.
-    flow_cache::refer_to_table::<F>(flow);
+    flow_cache::mark_handshake_in_table::<F>(flow);
     F::half().insert(flow, endpoint, OVERWRITE).ok()
 }
 

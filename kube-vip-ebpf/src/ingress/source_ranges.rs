@@ -30,7 +30,7 @@ pub(super) fn drop_if_excluded<F: Family>(
     let client = numbers(&F::address(F::source(ip)).octets);
 
     // Check the flag even if the caller has, because the agent clears it before it deletes the ranges.
-    if frontend.flags & RESTRICTED == 0 || maps::may_use(frontend.id, client, SINGLE_CLIENT) {
+    if frontend.flags & RESTRICTED == 0 || maps::source_ranges_cover(frontend.id, client, SINGLE_CLIENT) {
         return None;
     }
 

@@ -229,7 +229,7 @@ extern "C" fn own_server(key_high: u64, key_low: u64, key_port: u64) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_unrouted(id: u32, high: u64, low: u64) -> u32 {
-    u32::from(maps::lacks_routes() && maps::may_use(id, [high, low], source_ranges::SINGLE_CLIENT))
+    u32::from(maps::lacks_routes() && maps::source_ranges_cover(id, [high, low], source_ranges::SINGLE_CLIENT))
 }
 
 /// Returns 1 if this host has returned flows of a frontend for lack of a route. The arguments are the frontend's key.

@@ -548,7 +548,7 @@ pub fn fate(key: &FragmentKey) -> Option<Fate> {
 /// Whether a frontend's allowed source ranges cover a whole prefix. That is given by the two halves of its address, and
 /// by its length as [`bits`](kube_vip_common::source::bits) returns it.
 #[inline(always)]
-pub fn may_use(frontend_id: u32, [high, low]: [u64; 2], prefix_bits: u32) -> bool {
+pub fn source_ranges_cover(frontend_id: u32, [high, low]: [u64; 2], prefix_bits: u32) -> bool {
     // Build the trie key from aligned words: the prefix length, the frontend's id, and the address.
     let [a, b, c, d] = prefix_bits.to_ne_bytes();
     let [e, f, g, h] = frontend_id.to_ne_bytes();

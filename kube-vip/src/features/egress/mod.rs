@@ -63,10 +63,10 @@ impl Egress {
     /// the kernel yet.
     pub fn new(instance: &str) -> Self {
         let nat_tables =
-            Tables::new(format!("kube-vip-{instance}.egress"), Hook::TranslateLeavingFirst);
+            Tables::new(format!("kube-vip-{instance}.egress"), Hook::SnatPostroutingFirst);
         let relay_tables = Tables::new(format!("kube-vip-{instance}.relay"), Hook::AfterConntrack);
         let mut strict_tables =
-            Tables::new(format!("kube-vip-{instance}.strict"), Hook::TranslateLeaving);
+            Tables::new(format!("kube-vip-{instance}.strict"), Hook::SnatPostrouting);
         strict_tables.lifetime = Some(HOLD_TIME);
 
         Self {

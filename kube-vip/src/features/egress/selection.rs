@@ -72,7 +72,7 @@ pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService,
 /// Adds a rule that returns from `chain` if the connection's destination was `address` before any NAT, such as that of
 /// the service proxy.
 fn exempt_original_destination(out: &mut Writer<'_>, chain: &str, address: IpAddr) {
-    let original_destination = if out.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
+    let original_destination = if out.v4 { ConntrackKey::OriginalDestination4 } else { ConntrackKey::OriginalDestination6 };
     out.add_rule(
         chain,
         &[

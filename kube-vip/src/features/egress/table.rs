@@ -107,7 +107,7 @@ impl Tables {
             }
             expiry::refresh(&mut writer.batch, table, self.lifetime);
             for chain in &old_chains {
-                writer.batch.empty_chain(table, chain);
+                writer.batch.flush_chain(table, chain);
             }
 
             rules(&mut writer);

@@ -68,7 +68,7 @@ const CHAINS: [(&str, Hook<'_>); 5] = [
     ("admit", Hook::Prerouting),
     ("late", Hook::PreroutingLast),
     ("output", Hook::Reroute),
-    ("leaving", Hook::TranslateLeaving),
+    ("leaving", Hook::SnatPostrouting),
 ];
 
 type Tunnels = Vec<(OwnedTunnel, TunnelOptions)>;
@@ -333,7 +333,7 @@ pub(super) fn remove_rules_of_go_kube_vip(device: &str) {
 
         for chain in ["dnat", "input", "post", "mpre", "mout"] {
             let mut batch = Batch::new();
-            batch.empty_chain(table, &format!("kvip_{chain}_{device}"));
+            batch.flush_chain(table, &format!("kvip_{chain}_{device}"));
             // The chain need not exist.
             let _ = filter.change(batch);
         }

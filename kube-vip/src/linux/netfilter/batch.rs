@@ -112,9 +112,9 @@ pub(crate) enum Hook<'n> {
     /// Destination NAT of local connections (`NF_INET_LOCAL_OUT`).
     DnatOutput,
     /// Source NAT (`NF_INET_POST_ROUTING`).
-    TranslateLeaving,
-    /// Like [`TranslateLeaving`](Self::TranslateLeaving), which sees only what this leaves untranslated.
-    TranslateLeavingFirst,
+    SnatPostrouting,
+    /// Like [`SnatPostrouting`](Self::SnatPostrouting), which sees only what this leaves untranslated.
+    SnatPostroutingFirst,
     /// Leaving packets, with their final source address.
     AfterSourceNat,
 }
@@ -233,7 +233,7 @@ impl Batch {
     }
 
     /// Flushes a chain.
-    pub(crate) fn empty_chain(&mut self, table: Table<'_>, chain: &str) {
+    pub(crate) fn flush_chain(&mut self, table: Table<'_>, chain: &str) {
         self.message(DELETE_RULE, table.family, 0, |out| {
             out.text(nfta::RULE_TABLE, table.name).text(nfta::RULE_CHAIN, chain);
         });
@@ -570,8 +570,8 @@ impl Hook<'_> {
             Self::BeforeForward => (FORWARD, -1),
             Self::AfterForward => (FORWARD, 1),
             Self::DnatOutput => (LOCAL_OUT, -101),
-            Self::TranslateLeaving => (POST_ROUTING, 99),
-            Self::TranslateLeavingFirst => (POST_ROUTING, 98),
+            Self::SnatPostrouting => (POST_ROUTING, 99),
+            Self::SnatPostroutingFirst => (POST_ROUTING, 98),
             Self::AfterSourceNat => (POST_ROUTING, 310),
         }
     }
@@ -599,8 +599,8 @@ impl Hook<'_> {
             Self::DnatPrerouting
             | Self::DnatPreroutingFirst
             | Self::DnatOutput
-            | Self::TranslateLeaving
-            | Self::TranslateLeavingFirst => "nat",
+            | Self::SnatPostrouting
+            | Self::SnatPostroutingFirst => "nat",
             Self::Egress(_)
             | Self::Ingress(_)
             | Self::ArpOutput

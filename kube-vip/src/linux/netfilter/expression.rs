@@ -80,9 +80,9 @@ pub(crate) enum ConntrackKey {
     /// The original destination port: two bytes in network order.
     OriginalDestinationPort = 12,
     /// The original IPv4 destination, before NAT.
-    Target4 = 20,
+    OriginalDestination4 = 20,
     /// The original IPv6 destination, before NAT.
-    Target6 = 22,
+    OriginalDestination6 = 22,
 }
 
 /// The bit of [`ConntrackKey::State`] for a new connection (`NF_CT_STATE_BIT(IP_CT_NEW)`).
@@ -456,7 +456,7 @@ fn load_conntrack(out: &mut Attributes<'_>, key: ConntrackKey, to: Register) {
     out.u32(nfta::CT_DREG, to.number()).u32(nfta::CT_KEY, key as u32);
     if matches!(
         key,
-        ConntrackKey::OriginalDestinationPort | ConntrackKey::Target4 | ConntrackKey::Target6
+        ConntrackKey::OriginalDestinationPort | ConntrackKey::OriginalDestination4 | ConntrackKey::OriginalDestination6
     ) {
         out.bytes(nfta::CT_DIRECTION, ORIGINAL);
     }

@@ -45,7 +45,7 @@ pub(crate) fn load_destination_address(v4: bool, to: Register) -> Expression<'st
 
 /// Loads the destination address that the packet's connection had before NAT into the register `to`.
 pub(crate) fn load_original_destination(v4: bool, to: Register) -> Expression<'static> {
-    let key = if v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
+    let key = if v4 { ConntrackKey::OriginalDestination4 } else { ConntrackKey::OriginalDestination6 };
     Expression::Track(key, to)
 }
 

@@ -77,7 +77,7 @@ const MESSAGES: &[Row] = &[
     ),
     (
         "an empty chain",
-        |it| it.empty_chain(TABLE, "abc"),
+        |it| it.flush_chain(TABLE, "abc"),
         "24000000 080a 0500 0000000000000000 05000000  0700 0100 6b7600 00  0800 0200 61626300",
     ),
     (
@@ -136,7 +136,7 @@ const EXPRESSIONS: &[(Expression<'_>, &str, &str)] = &[
         "0800 0100 00000001  0800 0200 00000000",
     ),
     (
-        Expression::Track(ConntrackKey::Target6, Register::One),
+        Expression::Track(ConntrackKey::OriginalDestination6, Register::One),
         "ct",
         "0800 0100 00000001  0800 0200 00000016  0500 0300 00 000000",
     ),

@@ -22,7 +22,7 @@ use super::network::connect;
 use crate::config::{Config, Trust};
 use crate::linux::tls;
 use crate::settings::{ElectionBackend, Manager, Services};
-use crate::sources::kubernetes::balancers::{TakenLeases, find_latecomers};
+use crate::sources::kubernetes::balancers::{TakenLeases, find_competing_balancers};
 use crate::sources::kubernetes::lease_name;
 use crate::status::{Code, Condition, HOST, Severity};
 
@@ -73,7 +73,7 @@ pub(super) async fn check(
     {
         if is_running {
             // Look for load balancers that also handle a Service which these agents already serve.
-            found.extend(find_latecomers(&client, access.installation(), config).await?);
+            found.extend(find_competing_balancers(&client, access.installation(), config).await?);
         }
         found.extend(other_status_writers(&client, services, config).await?);
     }

@@ -16,7 +16,7 @@ use serde_json::Value;
 pub(crate) use self::report::Report;
 use super::doctor;
 use crate::settings::{self, Manager, ManagerOptions, Takeover};
-use crate::sources::kubernetes::balancers::{Foresight, Identity, foresee};
+use crate::sources::kubernetes::balancers::{BalancerPrediction, Identity, predict_other_balancers};
 use crate::status::{Code, Condition, Severity};
 
 /// The installation to examine.
@@ -86,7 +86,7 @@ pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<R
 }
 
 /// Predicts which other load balancers the new agents would find, and which Services they would leave to those.
-async fn predict_balancers(subject: &Subject<'_>) -> Result<Foresight> {
+async fn predict_balancers(subject: &Subject<'_>) -> Result<BalancerPrediction> {
     let Proposal { manager, options, .. } = subject.proposal;
     let identity = Identity::new(manager, options)?.context(NO_SERVICES)?;
 
@@ -96,7 +96,7 @@ async fn predict_balancers(subject: &Subject<'_>) -> Result<Foresight> {
     }
 
     let services = survey::services(&watched_services);
-    foresee(subject.server, &identity, services, subject.nodes.clone()).await
+    predict_other_balancers(subject.server, &identity, services, subject.nodes.clone()).await
 }
 
 const NO_SERVICES: &str = "these settings disable Services; unset the variable svc_enable";

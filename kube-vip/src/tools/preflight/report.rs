@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 use crate::settings::Manager;
-use crate::sources::kubernetes::balancers::{Foresight, State};
+use crate::sources::kubernetes::balancers::{BalancerPrediction, State};
 use crate::status::columns::{Cell, Table};
 use crate::status::{Code, Condition, Style};
 use crate::text::words::printable;
@@ -76,7 +76,7 @@ pub(super) enum ObjectAction {
 
 impl Report {
     /// Begins a report with the other load balancers, the class that Services need, and what cannot be checked.
-    pub(super) fn new(prediction: &Foresight, manager: &Manager) -> Self {
+    pub(super) fn new(prediction: &BalancerPrediction, manager: &Manager) -> Self {
         let mut report = Self::default();
         for balancer in &prediction.balancers {
             report.balancers.push(Balancer {
@@ -172,7 +172,7 @@ impl Report {
 }
 
 /// The `loadBalancerClass` that a new Service needs for these agents to serve it; `None` if it needs no class.
-fn required_class(prediction: &Foresight, manager: &Manager) -> Option<String> {
+fn required_class(prediction: &BalancerPrediction, manager: &Manager) -> Option<String> {
     let class = &manager.services.as_ref()?.class;
     let other_balancer_takes_classless = prediction.needs_class;
     let serves_classless = class.serves(None);

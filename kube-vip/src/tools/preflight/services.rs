@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::report::{self, Report, ServiceAction, join};
 use super::{Subject, name_of};
 use crate::settings::Takeover;
-use crate::sources::kubernetes::balancers::{self, Foresight};
+use crate::sources::kubernetes::balancers::{self, BalancerPrediction};
 use crate::sources::kubernetes::{Admitted, preview_admission};
 use crate::status::{Code, Condition};
 use crate::tools::doctor::migration::blocking_policy;
@@ -24,7 +24,7 @@ use crate::tools::doctor::network_policies::NetworkPolicies;
 /// whose address would change, pools that contain reserved addresses, and NetworkPolicies that would block clients.
 pub(super) async fn check(
     subject: &Subject<'_>,
-    prediction: &Foresight,
+    prediction: &BalancerPrediction,
     policy: &Policy,
     report: &mut Report,
 ) -> Result<()> {
@@ -65,7 +65,7 @@ pub(super) async fn check(
 }
 
 /// The names of the Services that the agents would not leave to others.
-fn own_services(subject: &Subject<'_>, prediction: &Foresight) -> BTreeSet<Name> {
+fn own_services(subject: &Subject<'_>, prediction: &BalancerPrediction) -> BTreeSet<Name> {
     let mut own_names = BTreeSet::new();
     for name in prediction.services.keys() {
         if reason_to_leave(subject, prediction, name).is_none() {
@@ -76,7 +76,7 @@ fn own_services(subject: &Subject<'_>, prediction: &Foresight) -> BTreeSet<Name>
 }
 
 /// Why the agents would not serve a Service; `None` if it would be theirs.
-fn reason_to_leave(subject: &Subject<'_>, prediction: &Foresight, name: &Name) -> Option<String> {
+fn reason_to_leave(subject: &Subject<'_>, prediction: &BalancerPrediction, name: &Name) -> Option<String> {
     let Some(service) = prediction.services.get(name) else {
         return Some("it is outside svc_namespace".to_owned());
     };
@@ -160,7 +160,7 @@ fn address_change(name: &Name, service: &Service, new: &[IpAddr]) -> Option<Cond
 /// take it over. Otherwise it is a warning. `own_names` are the Services that kube-vip would not leave to others.
 async fn check_network_policies(
     subject: &Subject<'_>,
-    prediction: &Foresight,
+    prediction: &BalancerPrediction,
     own_names: &BTreeSet<Name>,
     report: &mut Report,
 ) -> Result<()> {

@@ -588,7 +588,7 @@ impl<'n> BalancerTable<'n> {
         let rule =
             [&UNLESS_EXPIRED[..], &was_for_vip, &goes_to_remote_backend, &masquerade].concat();
 
-        batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
+        batch.add_chain(self.table, "leaving", Some(Hook::SnatPostrouting));
         batch.add_rule(self.table, "leaving", &rule);
     }
 

@@ -285,7 +285,7 @@ pub(super) fn write_leases(
 
     for (vip, index) in spec.vips.iter().filter(|(vip, _)| vip_table.has_ip_version_of(vip)) {
         let chain = lease_chain(*index);
-        batch.empty_chain(table, &chain);
+        batch.flush_chain(table, &chain);
 
         if let Some(lease) = leases.get(index)
             && let Some(deadline) = now.deadline(*lease)
@@ -329,7 +329,7 @@ pub(super) fn end_leases(
     for (vip, index) in &spec.vips {
         if vip_table.has_ip_version_of(vip) && lease_indices.binary_search(index).is_ok() {
             let chain = lease_chain(*index);
-            batch.empty_chain(vip_table.table, &chain);
+            batch.flush_chain(vip_table.table, &chain);
             batch.add_rule(vip_table.table, &chain, &[Expression::Do(Verdict::Drop)]);
         }
     }

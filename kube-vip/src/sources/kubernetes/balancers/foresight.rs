@@ -18,7 +18,7 @@ use super::tracker::{SharedRecord, Tracker};
 use crate::settings::Takeover;
 
 /// What a new agent would decide, as far as the API server shows it.
-pub(crate) struct Foresight {
+pub(crate) struct BalancerPrediction {
     /// Also those that compete for no Service.
     pub(crate) balancers: Vec<Presence>,
     pub(crate) services: Services,
@@ -35,12 +35,12 @@ pub(crate) struct Foresight {
 ///
 /// This takes the same steps as the agent, but neither probes the network nor writes anything. It waits until each
 /// Lease has shown whether it is still being renewed.
-pub(crate) async fn foresee(
+pub(crate) async fn predict_other_balancers(
     server: &Access,
     identity: &Identity,
     services: Services,
     nodes: Nodes,
-) -> Result<Foresight> {
+) -> Result<BalancerPrediction> {
     let mut cluster = Cluster { services, nodes, ..Cluster::default() };
     let mut surveyor = Surveyor::new(server.clone(), identity.clone(), None);
 
@@ -86,7 +86,7 @@ fn add_unseen_as_stopped(competitors: &mut OtherBalancers, detected: &mut OtherB
 
 /// Builds the prediction for `kube-vip preflight` from a `filter` that has decided which Services are left to other
 /// load balancers. `balancers` are all that were found, whether or not they compete for Services.
-fn summarize(identity: &Identity, filter: Filter, balancers: OtherBalancers) -> Foresight {
+fn summarize(identity: &Identity, filter: Filter, balancers: OtherBalancers) -> BalancerPrediction {
     let already_served =
         filter.unmarked_services.iter().filter(|(_, service)| filter.is_held_by_us(service));
     let own_class = &identity.rules.class.name;
@@ -96,7 +96,7 @@ fn summarize(identity: &Identity, filter: Filter, balancers: OtherBalancers) -> 
     let is_class_taken =
         filter.competitors.values().any(|competitor| competitor.classes.contains(own_class));
 
-    Foresight {
+    BalancerPrediction {
         held: already_served.map(|(name, _)| name.clone()).collect(),
         has_metallb: balancers.contains_key(&Balancer::Metallb),
         balancers: balancers.into_values().collect(),

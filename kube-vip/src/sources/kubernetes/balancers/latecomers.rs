@@ -17,7 +17,7 @@ use crate::status::condition::{Code, Condition};
 
 /// Finds the load balancers that also handle Services which these agents already serve, typically because they were
 /// installed later. Returns a condition for each one that has a Pod for the `loadBalancerClass` of such a Service.
-pub(crate) async fn find_latecomers(
+pub(crate) async fn find_competing_balancers(
     client: &Client,
     installation: &Installation,
     config: &Config,

@@ -25,9 +25,9 @@ mod tracker;
 
 pub(crate) use self::balancer::State;
 pub(crate) use self::filter::{claimed_addresses, condition, is_left_to_other_balancer};
-pub(crate) use self::foresight::{Foresight, foresee};
+pub(crate) use self::foresight::{BalancerPrediction, predict_other_balancers};
 pub(crate) use self::identity::Identity;
-pub(crate) use self::latecomers::find_latecomers;
+pub(crate) use self::latecomers::find_competing_balancers;
 pub(crate) use self::pods::{is_own_manifest, setting};
 pub(super) use self::task::{Inputs, follow};
 
