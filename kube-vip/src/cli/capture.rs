@@ -1,9 +1,9 @@
 //! `kube-vip capture`: shows the packets that the data plane handles.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{IsTerminal as _, Write};
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -141,10 +141,21 @@ impl CaptureCommand {
     }
 }
 
-/// Creates or truncates a file. Only its owner may read a new one.
+/// Creates or truncates a file that only its owner may read, because packets can hold secrets.
 fn create_private_file(path: &Path) -> Result<File> {
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    file.with_context(|| format!("failed to create {}", path.display()))
+    const PRIVATE: u32 = 0o600;
+
+    let file = File::options().write(true).create(true).truncate(true).mode(PRIVATE).open(path);
+    let file = file.with_context(|| format!("failed to create {}", path.display()))?;
+
+    // Opening leaves the mode of an existing file as it is. A pipe or device must keep its own.
+    let metadata = file.metadata()?;
+    if metadata.is_file() && metadata.permissions().mode() & 0o077 != 0 {
+        file.set_permissions(Permissions::from_mode(PRIVATE)).with_context(|| {
+            format!("failed to make {} private; choose another file", path.display())
+        })?;
+    }
+    Ok(file)
 }
 
 /// When this host booted, as a time since the Unix epoch. The eBPF programs stamp packets with the time since then.
@@ -167,4 +178,23 @@ fn time_of_day(time: Duration) -> String {
         seconds % 60,
         time.subsec_micros()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::testing::TempDir;
+
+    #[test]
+    fn an_existing_file_becomes_private() {
+        let directory = TempDir::new();
+        let path = directory.path().join("packets.pcapng");
+        fs::write(&path, "").unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+
+        let file = create_private_file(&path).unwrap();
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
 }
