@@ -158,7 +158,7 @@ impl Flags {
         set_default(&mut self.arp, "true");
 
         set_default(&mut self.local_peer, "server1:192.168.0.1:10000");
-        let is_single_node = self.single_node.as_deref().is_some_and(|value| value != "false");
+        let is_single_node = self.single_node.as_deref().and_then(words::boolean) == Some(true);
         if self.remote_peers.is_empty() && !is_single_node {
             self.remote_peers =
                 ["server2:192.168.0.2:10000", "server3:192.168.0.3:10000"].map(Into::into).into();
