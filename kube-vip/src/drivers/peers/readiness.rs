@@ -46,8 +46,7 @@ impl Shared {
     /// Sends peers the backends that this host excludes as `unready`, if that list has changed. It is `None` if this
     /// host does not own the VIPs, and nothing is sent then.
     pub(super) fn report_excluded(&self, unready: Option<BTreeSet<String>>) {
-        // A list that exceeds one message is not sent, and peers must rely on their own checks.
-        let unready = unready.filter(fits_in_one_message);
+        let unready = unready.map(cut_to_one_message);
 
         let mut last_reported = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
         if *last_reported == unready {
@@ -76,13 +75,29 @@ impl Shared {
     }
 }
 
-fn fits_in_one_message(unready: &BTreeSet<String>) -> bool {
-    Message::ExcludedBackends(unready.clone()).encode().len() <= MAX_APP_MESSAGE
+/// Keeps as many backends as fit into one message. Without any message, peers would keep following the previous list,
+/// and exclude backends that have long recovered.
+fn cut_to_one_message(mut unready: BTreeSet<String>) -> BTreeSet<String> {
+    let mut size = Message::ExcludedBackends(BTreeSet::new()).encode().len();
+    unready.retain(|key| {
+        // Each key follows its length.
+        size += size_of::<u16>() + key.len();
+        size <= MAX_APP_MESSAGE
+    });
+    unready
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_list_beyond_one_message_is_cut_to_fit() {
+        let all: BTreeSet<_> = (0..5000).map(|port| format!("tcp://10.0.0.1:{port}")).collect();
+
+        let size = Message::ExcludedBackends(cut_to_one_message(all)).encode().len();
+        assert!((MAX_APP_MESSAGE - 30..=MAX_APP_MESSAGE).contains(&size), "{size} bytes");
+    }
 
     #[test]
     fn only_followers_use_readiness_and_only_from_the_owner() {
