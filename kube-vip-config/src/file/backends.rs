@@ -8,47 +8,36 @@ use super::reader::{Section, address};
 use super::{health, proxy};
 use crate::config::{Backend, BackendOptions, BalancerOptions, NamedBackend, rules};
 
-/// Each is looked up every few seconds.
+/// The limit on a load balancer's DNS names, each of which is looked up every few seconds.
 const MAX_NAMES: usize = 256;
 
-/// Parses `backends`, and returns those with an IP address. DNS names and per-backend options go into `balancer`.
+/// The keys that a backend has in addition to those of an HTTP backend.
+const OPTION_KEYS: [&str; 4] = ["backup", "keepClients", "healthCheck", proxy::MAX_CONNECTIONS];
+
+/// Parses a load balancer's `backends`, and returns those with an IP address. Backends with a DNS name, and the options
+/// of each backend, are stored in `balancer` instead. `frontend_port` is the port that clients connect to.
 pub(super) fn read(
     entry: &Section<'_>,
-    port: Option<u16>,
+    frontend_port: Option<u16>,
     vips: &[IpAddr],
     balancer: &mut BalancerOptions,
 ) -> Vec<Backend> {
-    let backend_port = backend_port(entry);
-    let default_port = backend_port.or(port);
-    // In a range of ports, a backend without a port listens on the one that the client has used.
-    let may_follow_port = balancer.proxy.last_port.is_some() && backend_port.is_none();
+    let reader = BackendReader::new(entry, frontend_port, vips, balancer);
+    let keys = [&BACKEND_KEYS[..], &OPTION_KEYS].concat();
 
-    let keys =
-        [&BACKEND_KEYS[..], &["backup", "keepClients", "healthCheck", proxy::MAX_CONNECTIONS]]
-            .concat();
     let mut seen = BTreeSet::new();
-    let mut found = Vec::new();
+    let mut ip_backends = Vec::new();
     let mut has_url = false;
     for (index, (node, path)) in entry.list("backends").into_iter().enumerate() {
         let Some(section) = Section::new(node, path, &keys, entry.diagnostics) else { continue };
         has_url |= section.text("url").is_some() || section.text(RAW_URL).is_some();
 
-        let host = host(&section, vips, balancer.is_proxied);
-        let port = if section.has("port") { section.port("port") } else { default_port };
-        let weight = weight(&section);
-        let options = options(&section, index, may_follow_port, balancer.is_proxied);
-
-        let (Some(host), Some(port)) = (host, port) else { continue };
-        let is_new = seen.insert((host.clone(), port));
-        if !is_new {
-            report_duplicate(&section, &host, port);
-        } else if let Ok(address) = host.parse() {
-            found.push(Backend { address, port, weight, node: None });
-            if options != BackendOptions::default() {
-                balancer.backends.insert((address, port).into(), options);
-            }
+        let Some(backend) = reader.read(&section, index) else { continue };
+        let is_new = seen.insert((backend.host.clone(), backend.port));
+        if is_new {
+            backend.store(&mut ip_backends, balancer);
         } else {
-            balancer.names.push(NamedBackend { name: host, port, weight, options });
+            report_duplicate(&section, &backend.host, backend.port);
         }
     }
 
@@ -57,7 +46,72 @@ pub(super) fn read(
         let notice = "`url` is ignored except with type http; using `address` and `port`";
         entry.diagnostics.notice(&entry.path_of("backends"), notice);
     }
-    found
+    ip_backends
+}
+
+/// One entry of `backends`.
+struct ParsedBackend {
+    /// An IP address or a DNS name.
+    host: String,
+    port: u16,
+    weight: u16,
+    options: BackendOptions,
+}
+
+impl ParsedBackend {
+    /// Adds a backend with an IP address to `ip_backends`, and its options to `balancer` unless they are the defaults.
+    /// A backend with a DNS name is stored only in `balancer`.
+    fn store(self, ip_backends: &mut Vec<Backend>, balancer: &mut BalancerOptions) {
+        let Self { host, port, weight, options } = self;
+        let Ok(address) = host.parse::<IpAddr>() else {
+            balancer.names.push(NamedBackend { name: host, port, weight, options });
+            return;
+        };
+
+        ip_backends.push(Backend { address, port, weight, node: None });
+        if options != BackendOptions::default() {
+            balancer.backends.insert((address, port).into(), options);
+        }
+    }
+}
+
+/// Parses the entries of `backends` with the settings of their load balancer.
+struct BackendReader<'a> {
+    vips: &'a [IpAddr],
+    default_port: Option<u16>,
+    may_follow_port: bool,
+    is_proxied: bool,
+}
+
+impl<'a> BackendReader<'a> {
+    /// Creates a reader for the backends of the load balancer `entry`. Their port defaults to its `backendPort`, or
+    /// else to `frontend_port`.
+    fn new(
+        entry: &Section<'_>,
+        frontend_port: Option<u16>,
+        vips: &'a [IpAddr],
+        balancer: &BalancerOptions,
+    ) -> Self {
+        let backend_port = backend_port(entry);
+        let has_port_range = balancer.proxy.last_port.is_some();
+        Self {
+            vips,
+            default_port: backend_port.or(frontend_port),
+            // In a range of ports, a backend without a port listens on the one that the client has used.
+            may_follow_port: has_port_range && backend_port.is_none(),
+            is_proxied: balancer.is_proxied,
+        }
+    }
+
+    /// Parses the backend at position `index` of the list. All keys are read, to report their errors, before an invalid
+    /// address or port gives `None`.
+    fn read(&self, section: &Section<'_>, index: usize) -> Option<ParsedBackend> {
+        let host = host(section, self.vips, self.is_proxied);
+        let port = if section.has("port") { section.port("port") } else { self.default_port };
+        let weight = weight(section);
+        let options = options(section, index, self.may_follow_port, self.is_proxied);
+        Some(ParsedBackend { host: host?, port: port?, weight, options })
+    }
 }
 
 /// Parses `backendPort`, where Go kube-vip writes 0 for an unset port.
@@ -97,7 +151,7 @@ fn options(
     let options = BackendOptions {
         backup_rank: (section.boolean("backup") == Some(true)).then_some(index),
         has_own_check: section.has("healthCheck"),
-        check: health::read(section, None),
+        check: health::read_explicit(section),
         max_connections: proxy::max_connections(section),
         follows_port: may_follow_port && !section.has("port"),
         keeps_clients: section.boolean("keepClients") == Some(true),
@@ -114,8 +168,9 @@ fn options(
     options
 }
 
-/// Parses a backend's `address`, a DNS name or an IP address, and returns it in canonical form. Only the TCP proxy can
-/// reach a loopback address.
+/// Parses a backend's `address`, a DNS name or an IP address, and returns it in canonical form. Returns `None` after
+/// reporting an address that is missing or unusable, such as one of the `vips`. A loopback address is usable only with
+/// the TCP proxy.
 fn host(section: &Section<'_>, vips: &[IpAddr], is_proxied: bool) -> Option<String> {
     let text = section.required_text("address", "set the backend's IP address or DNS name")?;
     if is_dns_name(&text.value) {
@@ -124,8 +179,8 @@ fn host(section: &Section<'_>, vips: &[IpAddr], is_proxied: bool) -> Option<Stri
 
     let ip = address(&text, section.diagnostics)?.value;
     let is_proxied_loopback = is_proxied && ip.is_loopback();
-    if !is_proxied_loopback && let Some(why) = rules::backend_address(ip, vips) {
-        section.problem("address", format!("{ip} {why}"));
+    if !is_proxied_loopback && let Some(reason) = rules::backend_address(ip, vips) {
+        section.problem("address", format!("{ip} {reason}"));
         return None;
     }
     Some(ip.to_string())

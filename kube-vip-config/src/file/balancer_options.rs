@@ -36,10 +36,10 @@ pub(super) fn read(
 ) -> BalancerOptions {
     let is_ipv6_only = entry.boolean("ipv6Only").unwrap_or(false);
     let options = BalancerOptions {
-        is_proxied: entry.is("forwardingMethod", "proxy"),
+        is_proxied: entry.has_value("forwardingMethod", "proxy"),
         listen: listen(entry, vips, is_ipv6_only),
         is_ipv6_only,
-        affinity_group: entry.name("affinityGroup"),
+        affinity_group: entry.printable_name("affinityGroup"),
         algorithm: entry.choice("algorithm", &ALGORITHMS).unwrap_or_default(),
         proxy: proxy::read_tcp(entry),
         proxy_protocol: proxy_protocol(entry),
@@ -54,9 +54,10 @@ pub(super) fn read(
     options
 }
 
-/// Reports keys that need the TCP proxy or another key, and those that the proxy cannot honour.
+/// Reports a load balancer's keys that lack another key or the TCP proxy. If it uses the proxy, for its VIPs or for the
+/// addresses in `listen`, also reports the settings that the proxy cannot honour.
 fn reject_conflicts(entry: &Section<'_>, protocol: Option<Protocol>, options: &BalancerOptions) {
-    if options.affinity_group.is_some() && !entry.is("sessionAffinity", "ClientIP") {
+    if options.affinity_group.is_some() && !entry.has_value("sessionAffinity", "ClientIP") {
         entry.problem("affinityGroup", "needs `sessionAffinity: ClientIP`");
     }
 
@@ -64,7 +65,8 @@ fn reject_conflicts(entry: &Section<'_>, protocol: Option<Protocol>, options: &B
         reject_proxy_keys(entry, options);
     }
 
-    if options.is_proxied || !options.listen.is_empty() {
+    let uses_proxy = options.is_proxied || !options.listen.is_empty();
+    if uses_proxy {
         if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) {
             entry.problem(
                 "type",
@@ -105,27 +107,23 @@ pub(super) fn proxy_protocol(section: &Section<'_>) -> Option<ProxyProtocol> {
     section.choice("proxyProtocol", &[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])
 }
 
-/// Parses `listen`, without the addresses that a wildcard in it already covers.
+/// Parses `listen`, the host's addresses on which a load balancer accepts clients, and reports invalid entries and
+/// VIPs. The result is sorted, and lacks the addresses that a wildcard in it already covers.
 fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
     for Located { value: word, .. } in entry.string_list("listen") {
-        let address = if word.eq_ignore_ascii_case("all") {
-            Some(IpAddr::from(Ipv6Addr::UNSPECIFIED))
-        } else {
-            word.parse().ok()
+        let Some(address) = parse_listen_address(&word) else {
+            let message =
+                format!("{} is invalid: expected all, or an address of this host", quote(&word));
+            entry.problem("listen", message);
+            continue;
         };
-        match address.filter(|address| !address.is_multicast()) {
-            Some(address) if vips.contains(&address) => {
-                entry.problem(
-                    "listen",
-                    format!("{address} is a VIP; list it under the load balancer's `vip`"),
-                );
-            }
-            Some(address) => addresses.push(address),
-            None => entry.problem(
-                "listen",
-                format!("{} is invalid: expected all, or an address of this host", quote(&word)),
-            ),
+
+        if vips.contains(&address) {
+            let message = format!("{address} is a VIP; list it under the load balancer's `vip`");
+            entry.problem("listen", message);
+        } else {
+            addresses.push(address);
         }
     }
 
@@ -133,6 +131,14 @@ fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAdd
     addresses.dedup();
     remove_covered_by_wildcards(&mut addresses, is_ipv6_only);
     addresses
+}
+
+/// Parses an IP address that is not multicast, or `all`, which means `::`.
+fn parse_listen_address(word: &str) -> Option<IpAddr> {
+    if word.eq_ignore_ascii_case("all") {
+        return Some(Ipv6Addr::UNSPECIFIED.into());
+    }
+    word.parse::<IpAddr>().ok().filter(|address| !address.is_multicast())
 }
 
 /// Removes the listening addresses that a wildcard in the list makes redundant. `::` covers all IPv6 addresses, and
@@ -161,17 +167,18 @@ pub(super) fn reject_loops(
         Vec::from_iter(balancer.backends.iter().map(|backend| (backend.address, backend.port)));
     let dns_backends = &options.names;
     for backend in dns_backends {
+        // Of the DNS names, only `localhost` has an address that is known without a lookup.
         if options.is_proxied && backend.name == "localhost" {
             backends.push((Ipv4Addr::LOCALHOST.into(), backend.port));
         }
     }
 
-    let ports = balancer.port..=options.proxy.last_port.unwrap_or(balancer.port);
+    let listen_ports = balancer.port..=options.proxy.last_port.unwrap_or(balancer.port);
     for (address, port) in backends {
         // A wildcard in `listen`, `0.0.0.0` or `::`, includes the loopback addresses.
         let is_under_wildcard = address.is_loopback() && options.covers(address);
         let is_listener = options.listen.contains(&address) || is_under_wildcard;
-        if is_listener && ports.contains(&port) {
+        if is_listener && listen_ports.contains(&port) {
             let message = format!(
                 "{address} port {port} is this load balancer's own listener; give the server \
                  another port, or name other addresses in `listen`"

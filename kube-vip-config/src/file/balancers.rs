@@ -52,95 +52,112 @@ pub(super) struct Defaults<'a> {
     pub(super) vips: &'a [IpAddr],
     pub(super) table_size: TableSize,
     /// Whether `natPorts` is set.
-    pub(super) nat_ports: bool,
+    pub(super) has_nat_ports: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Balancers {
-    /// L4 load balancers, handled in the kernel.
-    pub(super) balanced: Vec<LoadBalancer>,
+    /// TCP, UDP and SCTP load balancers.
+    pub(super) layer4: Vec<LoadBalancer>,
     /// HTTP load balancers, proxied by the agent.
-    pub(super) proxied: Vec<HttpBalancer>,
+    pub(super) http: Vec<HttpBalancer>,
     pub(super) options: BTreeMap<Arc<str>, BalancerOptions>,
 }
 
 impl Balancers {
     /// The name of the first load balancer with `bindToVip`.
-    pub(super) fn on_vip(&self) -> Option<&str> {
-        let balanced = self.balanced.iter().map(|lb| (lb.bind_to_vip, &*lb.name));
-        let proxied = self.proxied.iter().map(|lb| (lb.bind_to_vip, lb.name.as_str()));
-        balanced.chain(proxied).find(|(on_vip, _)| *on_vip).map(|(_, name)| name)
+    pub(super) fn first_bound_to_vip(&self) -> Option<&str> {
+        if let Some(lb) = self.layer4.iter().find(|lb| lb.bind_to_vip) {
+            return Some(&*lb.name);
+        }
+        self.http.iter().find(|lb| lb.bind_to_vip).map(|lb| lb.name.as_str())
     }
 }
 
 /// Parses the `loadBalancers` list, and reports names and ports that are used twice.
 pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers {
     let mut claims = Claims::default();
-    let mut found = Balancers::default();
+    let mut balancers = Balancers::default();
     let keys = [&KEYS[..], &balancer_options::KEYS, &proxy::KEYS, &proxy::TCP_KEYS].concat();
 
     for (node, path) in section.list("loadBalancers") {
         let Some(entry) = Section::new(node, path, &keys, section.diagnostics) else { continue };
         let protocol = match kind(&entry) {
             Kind::Http => {
-                add_http(&entry, defaults, &mut claims, &mut found);
+                add_http(&entry, defaults, &mut claims, &mut balancers);
                 continue;
             }
-            Kind::Balanced(protocol) => Some(protocol),
+            Kind::Layer4(protocol) => Some(protocol),
             // The other keys are still read, to report their errors too.
             Kind::Invalid => None,
         };
-
-        let mut options = balancer_options::read(&entry, protocol, defaults.vips);
-        if let Some(lb) = load_balancer(&entry, protocol, defaults, &mut options) {
-            claims.claim_name(&entry, &lb.name);
-            claims.claim_ports(&entry, &lb, &options);
-            if options != BalancerOptions::default() {
-                found.options.insert(Arc::clone(&lb.name), options);
-            }
-            found.balanced.push(lb);
-        }
+        add_layer4(&entry, protocol, defaults, &mut claims, &mut balancers);
     }
-    found
+    balancers
 }
 
-/// Parses a load balancer of type http and adds it to `found`. Its name and port are recorded in `claims`, which
+/// Parses a TCP, UDP or SCTP load balancer and adds it to `balancers`. Its name and ports are recorded in `claims`,
+/// which reports duplicates. `protocol` is `None` if its `type` is invalid; then only its other errors are reported.
+fn add_layer4(
+    entry: &Section<'_>,
+    protocol: Option<Protocol>,
+    defaults: &Defaults<'_>,
+    claims: &mut Claims,
+    balancers: &mut Balancers,
+) {
+    let mut options = balancer_options::read(entry, protocol, defaults.vips);
+    let Some(lb) = load_balancer(entry, protocol, defaults, &mut options) else { return };
+
+    claims.claim_name(entry, &lb.name);
+    claims.claim_ports(entry, &lb, &options);
+
+    if options != BalancerOptions::default() {
+        balancers.options.insert(Arc::clone(&lb.name), options);
+    }
+    balancers.layer4.push(lb);
+}
+
+/// Parses a load balancer of type http and adds it to `balancers`. Its name and port are recorded in `claims`, which
 /// reports duplicates.
 fn add_http(
     entry: &Section<'_>,
     defaults: &Defaults<'_>,
     claims: &mut Claims,
-    found: &mut Balancers,
+    balancers: &mut Balancers,
 ) {
     let Some(lb) = http::read(entry, defaults) else { return };
 
     claims.claim_name(entry, &lb.name);
     if lb.bind_to_vip {
-        claims.claim_vip_port(entry, Protocol::Tcp, lb.port, None);
+        claims.claim_vip_port(entry, Protocol::Tcp, lb.port, ALL_ADDRESSES);
     } else {
         claims.claim_host_port(entry, Protocol::Tcp, lb.port, &BalancerOptions::default());
     }
 
     let options = BalancerOptions { proxy: proxy::read(entry), ..Default::default() };
     if options != BalancerOptions::default() {
-        found.options.insert(lb.name.as_str().into(), options);
+        balancers.options.insert(lb.name.as_str().into(), options);
     }
-    found.proxied.push(lb);
+    balancers.http.push(lb);
 }
+
+/// Claims a port on all addresses, instead of a list of them.
+const ALL_ADDRESSES: Option<&[IpAddr]> = None;
 
 /// The names and ports used so far, to detect duplicates.
 #[derive(Default)]
 struct Claims {
-    names: BTreeMap<String, String>,
-    /// The load balancers of each port by VIP; `None` stands for all addresses.
-    frontends: BTreeMap<(Place, Protocol, u16), BTreeMap<Option<IpAddr>, String>>,
-    conflicts: usize,
+    /// The key path of the load balancer with each name.
+    paths_by_name: BTreeMap<String, String>,
+    /// The key path of the load balancer that uses each port, by address; `None` stands for all addresses.
+    port_users: BTreeMap<(AddressScope, Protocol, u16), BTreeMap<Option<IpAddr>, String>>,
+    conflict_count: usize,
     /// The sockets that all ranges of ports need.
     range_sockets: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum AddressScope {
     Vips,
     /// The host's addresses of this wildcard's IP version.
     Host(IpAddr),
@@ -149,7 +166,7 @@ enum Place {
 impl Claims {
     /// Records that `entry` uses a load balancer name, and reports an error if an earlier entry has it.
     fn claim_name(&mut self, entry: &Section<'_>, name: &str) {
-        if let Some(other) = self.names.insert(name.to_owned(), entry.path.clone()) {
+        if let Some(other) = self.paths_by_name.insert(name.to_owned(), entry.path.clone()) {
             let shown = quote(name);
             entry.problem(
                 "name",
@@ -159,13 +176,12 @@ impl Claims {
     }
 
     /// Records which ports a load balancer uses on which addresses, and reports the first port that an earlier one
-    /// already uses. Also limits the number of sockets that all port ranges need together.
+    /// already uses. A port range is reported instead if all ranges together would need too many sockets.
     fn claim_ports(&mut self, entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions) {
         let ports = lb.port..=options.proxy.last_port.unwrap_or(lb.port);
-        if options.proxy.last_port.is_some() {
-            let vip_count = lb.vips.as_ref().map_or(0, Vec::len);
-            let sockets_per_port = vip_count.max(options.listen.len()).max(1);
-            self.range_sockets += ports.len() * sockets_per_port;
+        let is_range = options.proxy.last_port.is_some();
+        if is_range {
+            self.range_sockets += ports.len() * sockets_per_port(lb, options);
             if self.range_sockets > MAX_RANGE_SOCKETS {
                 let message =
                     format!("the ranges need over {MAX_RANGE_SOCKETS} sockets; use fewer ports");
@@ -174,15 +190,18 @@ impl Claims {
             }
         }
 
-        let earlier_conflicts = self.conflicts;
+        let uses_host_addresses = !lb.bind_to_vip || !options.listen.is_empty();
+        let earlier_conflict_count = self.conflict_count;
         for port in ports {
             if lb.bind_to_vip {
                 self.claim_vip_port(entry, lb.protocol, port, lb.vips.as_deref());
             }
-            if !lb.bind_to_vip || !options.listen.is_empty() {
+            if uses_host_addresses {
                 self.claim_host_port(entry, lb.protocol, port, options);
             }
-            if self.conflicts > earlier_conflicts {
+
+            let has_reported_conflict = self.conflict_count > earlier_conflict_count;
+            if has_reported_conflict {
                 break;
             }
         }
@@ -197,14 +216,14 @@ impl Claims {
         port: u16,
         vips: Option<&[IpAddr]>,
     ) {
-        if let Some(other) = self.claim(entry, (Place::Vips, protocol, port), vips) {
-            self.conflicts += 1;
-            entry.problem("port", port_in_use(protocol, port, "the VIP", &other));
+        if let Some(earlier_user) = self.claim(entry, (AddressScope::Vips, protocol, port), vips) {
+            self.conflict_count += 1;
+            entry.problem("port", port_in_use(protocol, port, "the VIP", &earlier_user));
         }
     }
 
-    /// Claims a port on the host's addresses in both IP versions, and reports a conflict. Without `listen`, that means
-    /// all addresses.
+    /// Records that `entry` uses a port on the host's addresses in `options.listen`, or on all of them if that is
+    /// empty. Reports an error if an earlier load balancer uses it there.
     fn claim_host_port(
         &mut self,
         entry: &Section<'_>,
@@ -212,51 +231,62 @@ impl Claims {
         port: u16,
         options: &BalancerOptions,
     ) {
+        // The IP versions are recorded separately, each under its wildcard address.
         let mut first_conflict = None;
         for wildcard in [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
-            let frontend = (Place::Host(wildcard), protocol, port);
+            let port_key = (AddressScope::Host(wildcard), protocol, port);
             let mut addresses = options.listen.clone();
             addresses.retain(|address| address.is_ipv4() == wildcard.is_ipv4());
 
             let uses_all_addresses = options.listen.is_empty() || options.covers(wildcard);
-            let previous_user = if uses_all_addresses {
-                self.claim(entry, frontend, None)
+            let earlier_user = if uses_all_addresses {
+                self.claim(entry, port_key, ALL_ADDRESSES)
             } else if !addresses.is_empty() {
-                self.claim(entry, frontend, Some(&addresses))
+                self.claim(entry, port_key, Some(&addresses))
             } else {
                 None
             };
-            first_conflict = first_conflict.or(previous_user);
+            first_conflict = first_conflict.or(earlier_user);
         }
 
-        if let Some(other) = first_conflict {
-            self.conflicts += 1;
-            entry.problem("port", port_in_use(protocol, port, "the hosts", &other));
+        if let Some(earlier_user) = first_conflict {
+            self.conflict_count += 1;
+            entry.problem("port", port_in_use(protocol, port, "the hosts", &earlier_user));
         }
     }
 
-    /// Records `entry` as the user of a port on `addresses`, or on all addresses if that is `None`. Returns the path of
-    /// a load balancer that already uses one of them.
+    /// Records the load balancer `entry` as the user of a port on `addresses`, or on all addresses if that is `None`.
+    /// Returns the key path of a load balancer that already uses the port on one of them.
     fn claim(
         &mut self,
         entry: &Section<'_>,
-        frontend: (Place, Protocol, u16),
+        port_key: (AddressScope, Protocol, u16),
         addresses: Option<&[IpAddr]>,
     ) -> Option<String> {
-        let users = self.frontends.entry(frontend).or_default();
+        /// The map key of a load balancer that uses the port on all addresses.
+        const EVERY_ADDRESS: Option<IpAddr> = None;
+
+        let users_by_address = self.port_users.entry(port_key).or_default();
         let Some(addresses) = addresses else {
-            let other = users.values().next().cloned();
-            users.insert(None, entry.path.clone());
-            return other;
+            // A claim on all addresses conflicts with any earlier claim.
+            let earlier_user = users_by_address.values().next().cloned();
+            users_by_address.insert(EVERY_ADDRESS, entry.path.clone());
+            return earlier_user;
         };
 
-        let mut other = users.get(&None).cloned();
+        let mut earlier_user = users_by_address.get(&EVERY_ADDRESS).cloned();
         for address in addresses {
-            let previous_user = users.insert(Some(*address), entry.path.clone());
-            other = other.or(previous_user);
+            let replaced_user = users_by_address.insert(Some(*address), entry.path.clone());
+            earlier_user = earlier_user.or(replaced_user);
         }
-        other
+        earlier_user
     }
+}
+
+/// Estimates how many sockets the TCP proxy opens for each port of a load balancer's range.
+fn sockets_per_port(lb: &LoadBalancer, options: &BalancerOptions) -> usize {
+    let vip_count = lb.vips.as_ref().map_or(0, Vec::len);
+    vip_count.max(options.listen.len()).max(1)
 }
 
 fn port_in_use(protocol: Protocol, port: u16, place: &str, other: &str) -> String {
@@ -267,8 +297,9 @@ fn port_in_use(protocol: Protocol, port: u16, place: &str, other: &str) -> Strin
     )
 }
 
-/// Parses a TCP, UDP or SCTP load balancer, and completes its `options`. All keys are read, to report their errors,
-/// before an invalid type or port gives `None`.
+/// Parses a TCP, UDP or SCTP load balancer, and adds its port range, listening addresses and per-backend settings to
+/// `options`. Returns `None` if `protocol` is `None` or the port is invalid, but first reads the other keys to report
+/// their errors.
 fn load_balancer(
     entry: &Section<'_>,
     protocol: Option<Protocol>,
@@ -279,7 +310,7 @@ fn load_balancer(
 
     let port = proxy::ports(entry, &mut options.proxy);
     if !entry.has("port") {
-        entry.missing("port", "missing; set the port clients connect to");
+        entry.report_missing("port", "missing; set the port clients connect to");
     }
 
     let Binding { bind_to_vip, vips } = resolve_binding(entry, defaults, options);
@@ -294,10 +325,10 @@ fn load_balancer(
     let method = forwarding::method(entry);
     // The kernel must leave a proxied port's packets to the proxy.
     let forwarding = if options.is_proxied { Forwarding::Bypass } else { method };
-    let nat_source = forwarding::source(entry, defaults.nat_ports);
+    let nat_source = forwarding::source(entry, defaults.has_nat_ports);
     let backends = backends::read(entry, port, defaults.vips, options);
 
-    let name = entry.name("name");
+    let name = entry.printable_name("name");
     let protocol = protocol?;
     let port = port?;
     let name = name.unwrap_or_else(|| format!("{}-{port}", protocol.name()));
@@ -348,18 +379,25 @@ fn no_backend(entry: &Section<'_>) -> NoBackend {
         .unwrap_or_default()
 }
 
-/// Reports the problems and notices that depend on several keys.
+/// Reports a load balancer's errors that depend on several keys, and adds notices about a backend list that is probably
+/// a mistake.
 fn validate(entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions, vips: &[IpAddr]) {
-    if let Some(refusal) = rules::backend_count(lb) {
-        entry.problem("backends", refusal);
+    if let Some(message) = rules::backend_count(lb) {
+        entry.problem("backends", message);
     }
     reject_sctp_port_translation(entry, lb);
     balancer_options::reject_loops(entry, lb, options);
 
-    // The notices could be wrong for the proxy, which connects across IP versions, and before names are resolved.
-    let is_kernel_only = !options.is_proxied && options.listen.is_empty();
+    // The notices assume that all backends' addresses are known, which is not so until DNS names are resolved.
     let has_dns_backends = !options.names.is_empty();
-    if !has_dns_backends && (is_kernel_only || lb.backends.is_empty()) {
+    if has_dns_backends {
+        return;
+    }
+
+    // They also assume that the kernel balances, which unlike the TCP proxy cannot connect across IP versions. Only the
+    // notice about an empty list holds for the proxy too.
+    let is_kernel_only = !options.is_proxied && options.listen.is_empty();
+    if is_kernel_only || lb.backends.is_empty() {
         for notice in rules::backend_notices(lb, vips) {
             entry.diagnostics.notice(&entry.path_of("backends"), &notice);
         }
@@ -373,42 +411,45 @@ struct Binding {
     vips: Option<Vec<IpAddr>>,
 }
 
-/// Decides which VIPs a load balancer's port is on: those that `bindToVip` and `vip` ask for, or else those that a
-/// wildcard in `listen` includes.
+/// Decides which VIPs a load balancer's port is on, from its keys `bindToVip` and `vip`. If they ask for none, the port
+/// is on the host's own addresses, and [`bind_to_host`] decides and updates `options`.
 fn resolve_binding(
     entry: &Section<'_>,
     defaults: &Defaults<'_>,
     options: &mut BalancerOptions,
 ) -> Binding {
-    let vips = entry.subset("vip", defaults.vips);
-    let bind_to_vip = entry.boolean("bindToVip").unwrap_or(vips.is_some());
+    let selected_vips = entry.selected_vips("vip", defaults.vips);
+    let bind_to_vip = entry.boolean("bindToVip").unwrap_or(selected_vips.is_some());
     if bind_to_vip {
-        return Binding { bind_to_vip, vips };
+        return Binding { bind_to_vip, vips: selected_vips };
     }
-    if vips.is_some() {
+    if selected_vips.is_some() {
         entry.problem("vip", "conflicts with `bindToVip: false`; remove one of them");
     }
 
+    // If a wildcard address in `listen` includes some VIPs, the port is on those after all.
     match bind_to_host(defaults.vips, options) {
-        Some(wildcard_vips) => Binding { bind_to_vip: true, vips: Some(wildcard_vips) },
-        None => Binding { bind_to_vip: false, vips },
+        Some(covered_vips) => Binding { bind_to_vip: true, vips: Some(covered_vips) },
+        None => Binding { bind_to_vip: false, vips: selected_vips },
     }
 }
 
-/// Completes `listen` and `is_proxied` for a port on the host's addresses. If `listen` has a wildcard that includes
-/// some of the `vips`, the port is on those too, and they are returned.
+/// Adjusts the `options` of a load balancer whose port is on the host's own addresses: a TCP proxy gets its default
+/// `listen`, and a specific listening address turns the proxy on.
+///
+/// Returns the `vips` that a wildcard address in `listen` includes, if there are any. The proxy is not turned on then.
 fn bind_to_host(vips: &[IpAddr], options: &mut BalancerOptions) -> Option<Vec<IpAddr>> {
     // By default, a proxy listens on all addresses.
     if options.is_proxied && options.listen.is_empty() {
         options.listen.push(Ipv6Addr::UNSPECIFIED.into());
     }
 
-    let covered = Vec::from_iter(vips.iter().copied().filter(|vip| options.covers(*vip)));
-    if !covered.is_empty() {
-        return Some(covered);
+    let covered_vips = Vec::from_iter(vips.iter().copied().filter(|vip| options.covers(*vip)));
+    if !covered_vips.is_empty() {
+        return Some(covered_vips);
     }
 
-    // The kernel balances either all of the host's addresses or none, so a specific one needs the proxy.
+    // The kernel balances a port either on all of the host's addresses or on none, so a specific one needs the proxy.
     let has_specific_address =
         options.listen.first().is_some_and(|address| !address.is_unspecified());
     if has_specific_address {
@@ -418,17 +459,18 @@ fn bind_to_host(vips: &[IpAddr], options: &mut BalancerOptions) -> Option<Vec<Ip
 }
 
 enum Kind {
-    Balanced(Protocol),
+    Layer4(Protocol),
     Http,
     Invalid,
 }
 
+/// Parses a load balancer's `type`, which defaults to TCP, and reports an unknown one.
 fn kind(entry: &Section<'_>) -> Kind {
-    let Some(kind) = entry.text("type") else { return Kind::Balanced(Protocol::Tcp) };
+    let Some(kind) = entry.text("type") else { return Kind::Layer4(Protocol::Tcp) };
     match kind.value.to_ascii_lowercase().as_str() {
-        "tcp" => Kind::Balanced(Protocol::Tcp),
-        "udp" => Kind::Balanced(Protocol::Udp),
-        "sctp" => Kind::Balanced(Protocol::Sctp),
+        "tcp" => Kind::Layer4(Protocol::Tcp),
+        "udp" => Kind::Layer4(Protocol::Udp),
+        "sctp" => Kind::Layer4(Protocol::Sctp),
         "http" => Kind::Http,
         _ => {
             let shown = quote(&kind.value);
@@ -444,6 +486,7 @@ pub(super) fn all_down(entry: &Section<'_>) -> AllDown {
         .unwrap_or_default()
 }
 
+/// Parses `sessionAffinity`. An unknown value is reported, and gives no affinity like an absent one.
 fn affinity(entry: &Section<'_>) -> Affinity {
     let Some(text) = entry.text("sessionAffinity") else { return Affinity::None };
     match text.value.as_str() {

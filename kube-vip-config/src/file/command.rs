@@ -11,7 +11,8 @@ pub(super) fn required(section: &Section<'_>, timeout: Duration) -> Option<Comma
     parse(section, "command", &text.value, timeout)
 }
 
-/// Splits a command line at spaces, with a shell's quoting but none of its expansions.
+/// Splits the command line `text` into a program and its arguments, with a shell's quoting but none of its expansions.
+/// Returns `None` after reporting at `key` that it is empty or badly quoted, needs a shell, or has a relative path.
 pub(super) fn parse(
     section: &Section<'_>,
     key: &str,

@@ -9,30 +9,31 @@ const MAX_BYTES: usize = 8192;
 
 const STEP_KEYS: [&str; 5] = ["send", "sendHex", "expect", "expectRegex", "rejectRegex"];
 
-/// Parses the send and expect steps of a health check: those listed under `steps`, or else the section's own keys as
-/// the only step.
+/// Parses what a health check sends and expects, in order. Each entry of `steps` may send and then expect something.
+/// For a single exchange, those keys may be in the check's own section instead; using both forms is an error.
 pub(super) fn read(section: &Section<'_>) -> Vec<Step> {
-    let listed = section.sections("steps", &STEP_KEYS, MAX_STEPS);
-    if !listed.is_empty()
+    let step_sections = section.sections("steps", &STEP_KEYS, MAX_STEPS);
+    if !step_sections.is_empty()
         && let Some(key) = STEP_KEYS.iter().find(|key| section.has(key))
     {
         section.problem(key, "conflicts with `steps`; move it there");
     }
 
     let mut steps = Vec::new();
-    for step in listed.iter().chain([section]) {
-        if let Some(payload) = send_payload(step) {
+    for exchange in step_sections.iter().chain([section]) {
+        if let Some(payload) = send_payload(exchange) {
             steps.push(Step::Send(payload));
         }
-        if let Some(pattern) = pattern(step) {
+        if let Some(pattern) = pattern(exchange) {
             steps.push(Step::Expect(pattern));
         }
     }
     steps
 }
 
-/// The only one of `keys` that is set, and its text.
-fn one_of<'k>(section: &Section<'_>, keys: &[&'k str]) -> Option<(&'k str, String)> {
+/// Reads the value of one of the mutually exclusive `keys`, and returns that key with it. Returns `None` if none is
+/// set, and after reporting that there are several values or that the value is too long.
+fn exclusive_value<'k>(section: &Section<'_>, keys: &[&'k str]) -> Option<(&'k str, String)> {
     let mut values =
         keys.iter().flat_map(|key| section.strings(key).into_iter().map(|text| (*key, text)));
     let (key, text) = values.next()?;
@@ -49,7 +50,7 @@ fn one_of<'k>(section: &Section<'_>, keys: &[&'k str]) -> Option<(&'k str, Strin
 
 /// The bytes that a health check step sends, from either `send` or `sendHex`.
 fn send_payload(section: &Section<'_>) -> Option<Vec<u8>> {
-    let (key, text) = one_of(section, &["send", "sendHex"])?;
+    let (key, text) = exclusive_value(section, &["send", "sendHex"])?;
     let bytes = if key == "send" { Some(text.into_bytes()) } else { from_hex(&text) };
     if bytes.is_none() {
         section.problem(key, "expected pairs of hexadecimal digits, in quotes");
@@ -60,14 +61,22 @@ fn send_payload(section: &Section<'_>) -> Option<Vec<u8>> {
 /// Decodes pairs of hexadecimal digits, ignoring spaces. Returns `None` for another character or an odd number of
 /// digits.
 pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Vec<u32> =
-        text.chars().filter(|c| *c != ' ').map(|c| c.to_digit(16)).collect::<Option<_>>()?;
-    digits.chunks(2).map(|pair| Some((pair[0] * 16 + pair.get(1)?) as u8)).collect()
+    let mut digits = Vec::new();
+    for character in text.chars().filter(|character| *character != ' ') {
+        digits.push(character.to_digit(16)? as u8);
+    }
+
+    let (pairs, unpaired) = digits.as_chunks::<2>();
+    if !unpaired.is_empty() {
+        return None;
+    }
+    Some(pairs.iter().map(|&[high, low]| high * 16 + low).collect())
 }
 
-/// Parses what a step expects or rejects. `expect` is literal text; the other keys are regular expressions.
+/// Parses the pattern that a server's reply must match, or with `rejectRegex` must not match. `expect` is literal text;
+/// the other keys are regular expressions. An invalid one is reported, but still returned.
 pub(super) fn pattern(section: &Section<'_>) -> Option<Pattern> {
-    let (key, text) = one_of(section, &["expect", "expectRegex", "rejectRegex"])?;
+    let (key, text) = exclusive_value(section, &["expect", "expectRegex", "rejectRegex"])?;
     let regex = if key == "expect" { Pattern::escape(text.as_bytes()) } else { text };
     let pattern = Pattern { regex, is_forbidden: key == "rejectRegex" };
     if let Err(error) = pattern.compile() {
@@ -83,7 +92,8 @@ fn expect(regex: &str) -> Step {
     Step::Expect(Pattern { regex: regex.to_owned(), is_forbidden: false })
 }
 
-/// Commands are RESP arrays, in which a password can hold any byte.
+/// The step that sends a Redis command. It is encoded as a RESP array of length-prefixed strings, so that a password
+/// can hold any byte.
 fn redis_command(words: &[&str]) -> Step {
     let items: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
     Step::Send(format!("*{}\r\n{items}", words.len()).into_bytes())
@@ -92,7 +102,7 @@ fn redis_command(words: &[&str]) -> Step {
 /// The steps of a Redis check: log in if there is a password, ping, and verify the role if one is set.
 pub(super) fn redis(section: &Section<'_>) -> Vec<Step> {
     let mut steps = Vec::new();
-    if let Some((_, password)) = one_of(section, &["password"]) {
+    if let Some((_, password)) = exclusive_value(section, &["password"]) {
         let auth = match section.text("user") {
             Some(user) => redis_command(&["AUTH", &user.value, &password]),
             None => redis_command(&["AUTH", &password]),
@@ -102,14 +112,13 @@ pub(super) fn redis(section: &Section<'_>) -> Vec<Step> {
 
     steps.extend([redis_command(&["PING"]), expect(r"\+PONG")]);
 
-    if let Some(role) =
-        section.choice("role", &[("master", "role:master"), ("replica", "role:slave")])
-    {
-        // Once the server has closed the connection, another role fails without a timeout.
+    let info_lines_by_role = [("master", "role:master"), ("replica", "role:slave")];
+    if let Some(info_line) = section.choice("role", &info_lines_by_role) {
+        // `QUIT` makes the server close the connection, so a wrong role fails at once instead of at the timeout.
         steps.extend([
             redis_command(&["INFO", "replication"]),
             redis_command(&["QUIT"]),
-            expect(role),
+            expect(info_line),
         ]);
     }
     steps

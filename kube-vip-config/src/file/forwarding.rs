@@ -24,8 +24,9 @@ pub(super) fn method(entry: &Section<'_>) -> Forwarding {
     Forwarding::Auto
 }
 
-/// Parses `natSource`, which chooses the source address of NAT towards backends: the VIP or the node's address.
-/// `has_nat_ports` tells whether `natPorts` is set, which the latter needs.
+/// Parses `natSource`, which chooses the source address of NAT towards backends: the VIP or the node's address. The
+/// node's address needs `natPorts`, and `has_nat_ports` tells whether that is set. After an error, the result is the
+/// VIP.
 pub(super) fn source(entry: &Section<'_>, has_nat_ports: bool) -> NatSource {
     let Some(text) = entry.text("natSource") else { return NatSource::Vip };
     match text.value.to_ascii_lowercase().as_str() {
@@ -44,10 +45,11 @@ pub(super) fn source(entry: &Section<'_>, has_nat_ports: bool) -> NatSource {
     NatSource::Vip
 }
 
-/// Parses `natPorts`.
+/// Parses `natPorts`, the range of the host's ports that NAT may use. Returns `None` if it is absent or `auto`, and
+/// after reporting an invalid range.
 pub(super) fn ports(section: &Section<'_>) -> Option<PortRange> {
     let text = section.text("natPorts")?;
-    if section.is("natPorts", "auto") {
+    if section.has_value("natPorts", "auto") {
         return None;
     }
 

@@ -44,7 +44,7 @@ pub(super) const KEYS: [&str; 28] = [
 const TYPES: [&str; 10] =
     ["tcp", "http", "https", "tls", "tls-hello", "mysql", "postgresql", "redis", "command", "none"];
 
-/// The keys that only some types have.
+/// The keys that only some check types have, each group with those types.
 const TYPE_KEYS: [(&[&str], &[&str]); 8] = [
     (&["host"], &["http", "https", "tls", "mysql", "postgresql", "redis"]),
     (&["path", "status", "method", "httpVersion", "headers"], &["http", "https"]),
@@ -56,44 +56,59 @@ const TYPE_KEYS: [(&[&str], &[&str]); 8] = [
     (&["command"], &["command"]),
 ];
 
-/// Each with whether it is 1.0.
-const HTTP_VERSIONS: [(&str, bool); 2] = [("HTTP/1.0", true), ("HTTP/1.1", false)];
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HttpVersion {
+    Http10,
+    Http11,
+}
 
-/// Each with whether it is the end of a check.
-const PERIOD_STARTS: [(&str, bool); 2] = [("start", false), ("end", true)];
+const HTTP_VERSIONS: [(&str, HttpVersion); 2] =
+    [("HTTP/1.0", HttpVersion::Http10), ("HTTP/1.1", HttpVersion::Http11)];
+
+/// The moment of a check from which the period until the next one counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PeriodFrom {
+    Start,
+    End,
+}
+
+const PERIOD_FROM_CHOICES: [(&str, PeriodFrom); 2] =
+    [("start", PeriodFrom::Start), ("end", PeriodFrom::End)];
 
 pub(super) const MAX_THRESHOLD: u32 = 100;
 /// The status codes that kubelet probes treat as healthy.
 const HEALTHY_STATUSES: (u16, u16) = (200, 399);
 const MAX_LEN: usize = 1024;
 
-/// Parses `healthCheck`. By default TCP backends get a connect check, and others none.
+/// Parses a load balancer's `healthCheck`. By default TCP backends get a connect check, and others none.
 pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<HealthCheck> {
-    let Some(node) = entry.get("healthCheck") else {
-        return (protocol? == Protocol::Tcp).then_some(HealthCheck::TCP);
-    };
-    let path = entry.path_of("healthCheck");
-    check(&Section::new(node, path, &KEYS, entry.diagnostics)?)
+    if entry.has("healthCheck") {
+        return read_explicit(entry);
+    }
+    (protocol == Some(Protocol::Tcp)).then_some(HealthCheck::TCP)
+}
+
+/// Parses `healthCheck`, without a default if it is absent.
+pub(super) fn read_explicit(entry: &Section<'_>) -> Option<HealthCheck> {
+    check(&entry.child("healthCheck", &KEYS)?)
 }
 
 /// Parses a health check section. Returns `None` for `type: none`, and after reporting an invalid type or invalid TLS
 /// settings.
 pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
-    let kind = if section.is_blank("type") {
-        "tcp"
-    } else {
-        section.choice("type", &TYPES.map(|name| (name, name)))?
-    };
+    let kind = check_type(section)?;
     if kind == "none" {
         return None;
     }
     reject_keys_of_other_types(section, kind);
 
     let period = section.duration("period", CHECK_PERIODS).unwrap_or(HealthCheck::TCP.period);
-    let timeout = section.duration("timeout", Duration::from_millis(10)..=*CHECK_PERIODS.end());
-    let timeout = timeout.unwrap_or(HealthCheck::TCP.timeout.min(period));
+    let timeout_bounds = Duration::from_millis(10)..=*CHECK_PERIODS.end();
+    let default_timeout = HealthCheck::TCP.timeout.min(period);
+    let timeout = section.duration("timeout", timeout_bounds).unwrap_or(default_timeout);
 
-    // An HTTP probe takes the TLS settings for itself. For other types they stay in the options.
+    // The probe is the basic TCP or HTTP check, and the optional test is what the check does beyond that. An HTTP probe
+    // holds its own TLS settings; for other types they go into the options.
     let mut tls = if uses_tls(section, kind) { Some(trust(section)?) } else { None };
     let (probe, test) = match kind {
         "http" | "https" => http(section, tls.take()),
@@ -113,28 +128,42 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     })
 }
 
+/// Parses a health check's `type`, which defaults to `tcp`. Returns `None` after reporting an unknown one.
+fn check_type(section: &Section<'_>) -> Option<&'static str> {
+    if section.is_blank("type") {
+        return Some("tcp");
+    }
+    section.choice("type", &TYPES.map(|name| (name, name)))
+}
+
 /// Parses the optional keys of a health check, and combines them with the TLS settings and the protocol test that the
 /// caller has parsed.
 fn options(section: &Section<'_>, tls: Option<Trust>, test: Option<Test>) -> CheckOptions {
     CheckOptions {
         down_period: section.duration("downPeriod", CHECK_PERIODS),
         fast_period: section.duration("fastPeriod", CHECK_PERIODS),
-        is_period_from_end: section.choice("periodFrom", &PERIOD_STARTS) == Some(true),
+        is_period_from_end: section.choice("periodFrom", &PERIOD_FROM_CHOICES)
+            == Some(PeriodFrom::End),
         proxy_protocol: balancer_options::proxy_protocol(section),
         server_name: if tls.is_some() { server_name(section) } else { None },
         tls,
         test,
-        is_http_1_0: section.choice("httpVersion", &HTTP_VERSIONS) == Some(true),
+        is_http_1_0: section.choice("httpVersion", &HTTP_VERSIONS) == Some(HttpVersion::Http10),
     }
 }
 
 /// Reports each key of a health check that is only valid for other check types than `kind`.
 fn reject_keys_of_other_types(section: &Section<'_>, kind: &str) {
-    for (keys, types) in TYPE_KEYS.iter().filter(|(_, types)| !types.contains(&kind)) {
+    for (keys, valid_types) in TYPE_KEYS {
+        if valid_types.contains(&kind) {
+            continue;
+        }
+
         for key in keys.iter().filter(|key| section.has(key)) {
-            let types = if types.len() > 2 { types.join(", ") } else { types.join(" and ") };
-            section
-                .problem(key, format!("only valid for type {types}; remove it or change the type"));
+            let separator = if valid_types.len() > 2 { ", " } else { " and " };
+            let types = valid_types.join(separator);
+            let message = format!("only valid for type {types}; remove it or change the type");
+            section.problem(key, message);
         }
     }
 }
@@ -162,13 +191,14 @@ fn server_name(section: &Section<'_>) -> Option<String> {
     Some(name)
 }
 
-/// What a check of a type other than HTTP does; `None` if it only connects, or is invalid.
+/// Parses what a health check of type `kind` tests, for any type but HTTP: a protocol's greeting, a command, or steps
+/// that send and expect data. Returns `None` if the check only connects, or if its command is invalid.
 fn non_http_test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option<Test> {
     Some(match kind {
         "tls-hello" => Test::TlsHello,
-        "mysql" => Test::MySql { user: section.name("user") },
+        "mysql" => Test::MySql { user: section.printable_name("user") },
         "postgresql" => {
-            Test::PostgreSql { user: section.name("user").unwrap_or("postgres".into()) }
+            Test::PostgreSql { user: section.printable_name("user").unwrap_or("postgres".into()) }
         }
         "redis" => Test::Dialogue(dialogue::redis(section)),
         "command" => Test::Command(command::required(section, timeout)?),
@@ -182,8 +212,9 @@ fn non_http_test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option
     })
 }
 
-/// Parses an HTTP health check. The probe holds the common settings: path, host, one range of healthy statuses and TLS.
-/// The test holds the rest, and is `None` if that is all at its default.
+/// Parses an HTTP health check into its two parts. The probe has the path, the host, the TLS settings and the first
+/// range of healthy statuses. The test has the method, headers, further statuses and expected body, and is `None` if
+/// none of those is set.
 fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
     let path = request_path(section);
     let host = request_host(section);
@@ -191,9 +222,8 @@ fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
     let headers = request_headers(section);
 
     let mut statuses = status_ranges(section);
-    // The probe holds the first range of statuses, and the test the others.
-    let status = if statuses.is_empty() { HEALTHY_STATUSES } else { statuses.remove(0) };
-    let probe = HttpProbe { path, host, status, tls };
+    let first_range = if statuses.is_empty() { HEALTHY_STATUSES } else { statuses.remove(0) };
+    let probe = HttpProbe { path, host, status: first_range, tls };
 
     let test = HttpTest { method, headers, statuses, body: dialogue::pattern(section) };
     let needs_test = test != HttpTest::default();
@@ -225,25 +255,27 @@ fn request_path(section: &Section<'_>) -> String {
     path
 }
 
+/// Parses the `host` of an HTTP check. An invalid one is reported, but still returned.
 fn request_host(section: &Section<'_>) -> Option<String> {
-    let host = section.text("host").map(|host| host.value);
-    if let Some(host) = host.as_ref().filter(|host| !is_safe_in_request(host)) {
-        let message = format!("{} is invalid: expected a hostname, e.g. example.com", quote(host));
+    let host = section.text("host")?.value;
+    if !is_safe_in_request(&host) {
+        let message = format!("{} is invalid: expected a hostname, e.g. example.com", quote(&host));
         section.problem("host", message);
     }
-    host
+    Some(host)
 }
 
-/// Parses `method`; `None` stands for GET.
+/// Parses the `method` of an HTTP check; `None` stands for GET. An invalid one is reported, but still returned.
 fn request_method(section: &Section<'_>) -> Option<String> {
-    let method = section
-        .text("method")
-        .map(|text| text.value.to_uppercase())
-        .filter(|method| method != "GET");
-    if let Some(method) = method.as_ref().filter(|method| !is_safe_in_request(method)) {
-        section.problem("method", format!("{} is invalid: expected e.g. HEAD", quote(method)));
+    let method = section.text("method")?.value.to_uppercase();
+    if method == "GET" {
+        return None;
     }
-    method
+
+    if !is_safe_in_request(&method) {
+        section.problem("method", format!("{} is invalid: expected e.g. HEAD", quote(&method)));
+    }
+    Some(method)
 }
 
 fn request_headers(section: &Section<'_>) -> Vec<String> {
@@ -254,7 +286,8 @@ fn request_headers(section: &Section<'_>) -> Vec<String> {
     headers
 }
 
-/// Values go into the request verbatim, so this prevents header injection.
+/// Whether `text` is short and only visible ASCII. Values go into the request verbatim, so this prevents header
+/// injection.
 fn is_safe_in_request(text: &str) -> bool {
     text.len() <= MAX_LEN && text.chars().all(|c| c.is_ascii_graphic())
 }

@@ -29,26 +29,31 @@ pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpB
 
     let port = entry.port("port");
     if !entry.has("port") {
-        entry.missing("port", "missing; set the port clients connect to");
+        entry.report_missing("port", "missing; set the port clients connect to");
     }
 
     let bind_to_vip = entry.boolean("bindToVip").unwrap_or(false);
     let all_down = all_down(entry);
     let health_check = health::read(entry, Some(Protocol::Tcp));
     let backends = backends(entry, defaults);
-    let trust = trust(entry, backends.iter().any(|backend| backend.tls));
-    let name = entry.name("name");
+    let has_https_backend = backends.iter().any(|backend| backend.tls);
+    let trust = trust(entry, has_https_backend);
+    let name = entry.printable_name("name");
+    report_if_no_usable_backend(entry, &backends);
 
+    let port = port?;
+    let name = name.unwrap_or_else(|| format!("http-{port}"));
+    Some(HttpBalancer { name, port, bind_to_vip, all_down, health_check, trust, backends })
+}
+
+/// Adds a notice if an HTTP load balancer has no backend that gets requests.
+fn report_if_no_usable_backend(entry: &Section<'_>, backends: &[HttpBackend]) {
     let path = entry.path_of("backends");
     if backends.is_empty() {
         entry.diagnostics.notice(&path, "no backends configured; requests will get 503");
     } else if backends.iter().all(|backend| backend.weight == 0) {
         entry.diagnostics.notice(&path, "all backends have weight 0; requests will get 503");
     }
-
-    let port = port?;
-    let name = name.unwrap_or_else(|| format!("http-{port}"));
-    Some(HttpBalancer { name, port, bind_to_vip, all_down, health_check, trust, backends })
 }
 
 /// Reports the keys that an HTTP load balancer ignores or does not support.
@@ -56,7 +61,7 @@ fn report_keys_of_other_types(entry: &Section<'_>) {
     for key in L4_KEYS.iter().filter(|key| entry.has(key)) {
         entry.diagnostics.notice(&entry.path_of(key), "has no effect with type http");
     }
-    source_ranges::refuse(entry);
+    source_ranges::reject_for_http(entry);
     for key in balancer_options::KEYS.iter().chain(&proxy::TCP_KEYS).filter(|key| entry.has(key)) {
         entry.problem(key, "not available with type http; remove it, or use type tcp");
     }
@@ -65,9 +70,10 @@ fn report_keys_of_other_types(entry: &Section<'_>) {
     }
 }
 
-/// Parses certificate verification, which must be explicit if any backend uses HTTPS.
-fn trust(entry: &Section<'_>, https: bool) -> Option<Trust> {
-    if https {
+/// Parses how the backends' certificates are verified, which must be explicit if any backend uses HTTPS. Otherwise
+/// those keys only get a notice.
+fn trust(entry: &Section<'_>, has_https_backend: bool) -> Option<Trust> {
+    if has_https_backend {
         return health::trust(entry);
     }
     for key in ["caFile", "insecureSkipVerify"].into_iter().filter(|key| entry.has(key)) {
@@ -99,14 +105,16 @@ fn backends(entry: &Section<'_>, defaults: &Defaults<'_>) -> Vec<HttpBackend> {
 /// Parses an HTTP backend. Its IP address comes from the URL or from `address`, which must agree if both have one.
 fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend> {
     let remedy = "type http sends requests to a URL, like http://192.168.0.1:8080";
+    // Go kube-vip writes `rawURL` in place of `url`.
     let has_only_raw_url = section.is_blank("url") && !section.is_blank(RAW_URL);
-    let text = section.required_text(if has_only_raw_url { RAW_URL } else { "url" }, remedy)?;
+    let url_key = if has_only_raw_url { RAW_URL } else { "url" };
+    let url_text = section.required_text(url_key, remedy)?;
     let explicit_address = section.text("address");
-    let url = Url::read(&text, section.diagnostics)?;
+    let url = Url::read(&url_text, section.diagnostics)?;
 
-    let ip = backend_ip(section, &url, &text.value, explicit_address)?;
-    if let Some(why) = rules::backend_address(ip, defaults.vips) {
-        section.problem("url", format!("{ip} {why}"));
+    let ip = backend_ip(section, &url, &url_text.value, explicit_address)?;
+    if let Some(reason) = rules::backend_address(ip, defaults.vips) {
+        section.problem("url", format!("{ip} {reason}"));
         return None;
     }
 
@@ -167,8 +175,8 @@ impl Url {
         }
     }
 
-    /// Parses an HTTP or HTTPS URL without credentials or query. The error continues a sentence that starts with the
-    /// URL.
+    /// Parses an HTTP or HTTPS URL without credentials or query. The error is worded to follow the quoted URL in a
+    /// message.
     fn parse(text: &str) -> Result<Self, &'static str> {
         const INVALID: &str = "is invalid: expected a URL, e.g. http://192.168.0.1:8080";
 

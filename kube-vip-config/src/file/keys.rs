@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use self::Reader::{Combined, Interval, Switch, With};
+use self::Reader::{Combined, Custom, Interval, Switch};
 use super::reader::Section;
 use super::{forwarding, uplinks};
 use crate::config::{Config, LocalClients, rules};
@@ -15,7 +15,7 @@ use crate::text::words::printable;
 enum Reader {
     Switch(fn(&mut Config) -> &mut bool),
     Interval(RangeInclusive<Duration>, fn(&mut Config, Duration)),
-    With(fn(&mut Config, &Section<'_>)),
+    Custom(fn(&mut Config, &Section<'_>)),
     /// `top_level` reads it together with others.
     Combined,
 }
@@ -41,7 +41,7 @@ const KEYS: &[(&str, Reader)] = &[
     ("vrrp", Combined),
     ("routes", Combined),
     ("privilegedCommands", Combined),
-    ("undecided", With(|_, file| reject_undecided(file))),
+    ("undecided", Custom(|_, file| reject_undecided(file))),
     ("secret", Combined),
     ("secretFile", Combined),
     ("insecurePeers", Combined),
@@ -62,12 +62,12 @@ const KEYS: &[(&str, Reader)] = &[
     ("udpIdle", Interval(SECOND..=DAY, |config, time| config.udp_idle = time)),
     ("drainTimeout", Interval(SECOND..=YEAR, |config, time| config.drain_timeout = Some(time))),
     ("abandonedAfter", Interval(MINUTE..=YEAR, |config, time| config.abandoned_after = time)),
-    ("replyDevices", With(|config, file| config.reply_devices = uplinks::reply_devices(file))),
-    ("xdpMode", With(|config, file| config.xdp_mode = uplinks::xdp_mode(file))),
-    ("natPorts", With(|config, file| config.nat_ports = forwarding::ports(file))),
-    ("mssClamp", With(|config, file| config.mss_clamp = forwarding::mss_clamp(file))),
-    ("localClients", With(|config, file| config.local_clients = local_clients(file))),
-    ("cgroupRoot", With(|config, file| config.cgroup_root = cgroup_root(file))),
+    ("replyDevices", Custom(|config, file| config.reply_devices = uplinks::reply_devices(file))),
+    ("xdpMode", Custom(|config, file| config.xdp_mode = uplinks::xdp_mode(file))),
+    ("natPorts", Custom(|config, file| config.nat_ports = forwarding::ports(file))),
+    ("mssClamp", Custom(|config, file| config.mss_clamp = forwarding::mss_clamp(file))),
+    ("localClients", Custom(|config, file| config.local_clients = local_clients(file))),
+    ("cgroupRoot", Custom(|config, file| config.cgroup_root = cgroup_root(file))),
 ];
 
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
@@ -79,16 +79,17 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 pub(super) fn read(section: &Section<'_>, config: &mut Config) {
     for (name, reader) in KEYS {
         match reader {
-            Switch(field) => {
-                let field = field(config);
-                *field = section.boolean(name).unwrap_or(*field);
-            }
-            Interval(bounds, set) => {
-                if let Some(time) = section.duration(name, bounds.clone()) {
-                    set(config, time);
+            Switch(field_of) => {
+                if let Some(is_on) = section.boolean(name) {
+                    *field_of(config) = is_on;
                 }
             }
-            With(read) => read(config, section),
+            Interval(bounds, set_duration) => {
+                if let Some(duration) = section.duration(name, bounds.clone()) {
+                    set_duration(config, duration);
+                }
+            }
+            Custom(read) => read(config, section),
             Combined => {}
         }
     }
@@ -103,6 +104,7 @@ fn reject_undecided(section: &Section<'_>) {
     }
 }
 
+/// Parses `localClients`. An unknown value is reported, and gives the default.
 fn local_clients(section: &Section<'_>) -> LocalClients {
     let Some(text) = section.text("localClients") else { return LocalClients::default() };
     match text.value.as_str() {
@@ -120,7 +122,9 @@ fn local_clients(section: &Section<'_>) -> LocalClients {
 /// Parses `cgroupRoot`, and reports it unless it is an absolute path.
 fn cgroup_root(section: &Section<'_>) -> Option<PathBuf> {
     let text = section.text("cgroupRoot")?.value;
-    let Some(refusal) = rules::cgroup_root(&text) else { return Some(PathBuf::from(text)) };
-    section.problem("cgroupRoot", refusal);
-    None
+    if let Some(message) = rules::cgroup_root(&text) {
+        section.problem("cgroupRoot", message);
+        return None;
+    }
+    Some(PathBuf::from(text))
 }

@@ -9,22 +9,15 @@ pub(super) const KEYS: [&str; 5] = ["frontends", "backends", "flows", "halfOpen"
 const MAX_FRONTENDS: u32 = 1 << 20;
 const MAX_BACKENDS: u32 = 1 << 22;
 
-/// Reads `limits`, and raises those of frontends and backends to fit `needs`.
+/// Reads `limits`, the capacities of the data plane's tables. Those of frontends and backends are raised to fit
+/// `needs`, the entries that the load balancers require.
 pub(super) fn read(section: &Section<'_>, needs: &RequiredEntries) -> Limits {
-    let configured = Configured::read(section).unwrap_or_default();
-
-    for (what, needed, max) in
-        [("frontends", needs.frontends, MAX_FRONTENDS), ("backends", needs.backends, MAX_BACKENDS)]
-    {
-        if needed > max as usize {
-            let message =
-                format!("too many {what}: {needed}, counted once per address (maximum {max})");
-            section.problem("loadBalancers", message);
-        }
-    }
+    let Configured { frontends, backends, flows, half_open, nat } =
+        Configured::read(section).unwrap_or_default();
+    reject_excess_entries(section, "frontends", needs.frontends, MAX_FRONTENDS);
+    reject_excess_entries(section, "backends", needs.backends, MAX_BACKENDS);
 
     let defaults = Limits::default();
-    let Configured { frontends, backends, flows, half_open, nat } = configured;
     Limits {
         frontends: raise(section, "frontends", frontends, defaults.frontends, needs.frontends),
         backends: raise(section, "backends", backends, defaults.backends, needs.backends),
@@ -32,7 +25,17 @@ pub(super) fn read(section: &Section<'_>, needs: &RequiredEntries) -> Limits {
         half_open: half_open.unwrap_or(defaults.half_open),
         nat: nat.unwrap_or(defaults.nat),
         ipv6: defaults.ipv6,
+        // The connection tables grow on demand only if the file sets none of their sizes.
         grows: flows.is_none() && half_open.is_none() && nat.is_none(),
+    }
+}
+
+/// Reports an error if the load balancers need more than `max` entries in the named table.
+fn reject_excess_entries(section: &Section<'_>, table: &str, needed: usize, max: u32) {
+    if needed > max as usize {
+        let message =
+            format!("too many {table}: {needed}, counted once per address (maximum {max})");
+        section.problem("loadBalancers", message);
     }
 }
 
@@ -64,7 +67,8 @@ impl Configured {
     }
 }
 
-/// Raises a limit to fit the needed entries, with a notice if the file sets a lower one.
+/// Returns the limit `limits.KEY`: the `configured` or `default` value, raised if necessary to leave room for the
+/// `needed` entries. Adds a notice if that overrides the configured value.
 fn raise(
     top: &Section<'_>,
     key: &str,

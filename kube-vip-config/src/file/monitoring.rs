@@ -7,6 +7,7 @@ use crate::config::rules::MIN_HEALTH_PORT;
 use crate::text::hosts::listen_address;
 use crate::text::quote;
 
+/// Parses `prometheusServer`, the address on which metrics are served, and reports an invalid one.
 pub(super) fn prometheus_server(section: &Section<'_>) -> Option<SocketAddr> {
     let text = section.text("prometheusServer")?.value;
     let address = listen_address(&text);
@@ -20,7 +21,8 @@ pub(super) fn prometheus_server(section: &Section<'_>) -> Option<SocketAddr> {
     address
 }
 
-/// Parses `healthCheckPort`; 0 disables it, as in Go kube-vip.
+/// Parses `healthCheckPort`; 0 disables it, as in Go kube-vip. Reports a port that is too low, or that the `prometheus`
+/// server uses.
 pub(super) fn health_check_port(
     section: &Section<'_>,
     prometheus: Option<SocketAddr>,

@@ -48,10 +48,47 @@ impl Override {
         Value::Text(self.text.trim().to_owned())
     }
 
+    /// Writes this flag's or variable's value into `top`, the top-level map of the file's YAML tree, with `line` as its
+    /// line number. `overrides_set_backends` tells whether any flag or variable sets the load balancer's backends.
+    fn write_into(&self, top: &mut Vec<Entry>, line: u64, overrides_set_backends: bool) {
+        match self.key {
+            Key::Text(key) => set(top, key, line, self.trimmed_text()),
+            Key::Vip(key) => {
+                remove_vips(top);
+                set(top, key, line, self.trimmed_text());
+            }
+            Key::Flag(key) => set(top, key, line, boolean(&self.text)),
+            Key::LocalPeer => {
+                if let Some(peer) = peers(&self.text, line).into_iter().next() {
+                    set(top, "localPeer", line, peer);
+                }
+            }
+            Key::RemotePeers => set(top, "remotePeers", line, list(peers(&self.text, line), line)),
+            Key::Backends => {
+                let backends = words::list(&self.text).map(|word| backend(word, line));
+                set_balancer(top, "backends", line, list(backends, line));
+            }
+            // A load balancer's other keys apply only if the file has one, or if overriding the backends creates one.
+            Key::Balancer(key) if has_balancer(top) || overrides_set_backends => {
+                set_balancer(top, key, line, self.trimmed_text());
+            }
+            Key::BalancerFlag(key) if has_balancer(top) || overrides_set_backends => {
+                set_balancer(top, key, line, boolean(&self.text));
+            }
+            Key::NoVip => {
+                if words::boolean(&self.text) == Some(true) {
+                    remove_vips(top);
+                }
+            }
+            Key::Balancer(_) | Key::BalancerFlag(_) | Key::Nothing(_) => {}
+        }
+    }
+
     /// Validates a flag or environment variable whose errors would no longer be visible once it is merged into the
     /// file's YAML tree. Returns the error message.
     fn error(&self, single_node: bool) -> Option<String> {
         match self.key {
+            // `--disableVIP` is valid only on a single node.
             Key::NoVip => match words::boolean(&self.text) {
                 None => Some(format!("{} is invalid: expected true or false", quote(&self.text))),
                 Some(true) if !single_node => {
@@ -60,7 +97,8 @@ impl Override {
                 Some(_) => None,
             },
             Key::LocalPeer | Key::RemotePeers => {
-                peer_list_error(&self.text, self.key == Key::LocalPeer)
+                let is_local = self.key == Key::LocalPeer;
+                peer_list_error(&self.text, is_local)
             }
             _ => None,
         }
@@ -85,10 +123,10 @@ impl Overrides {
     pub fn add_variables(&mut self, get: impl Fn(&str) -> Option<String>) {
         for (name, key) in VARIABLES {
             // As in Go kube-vip, `vip_address` takes precedence over `address`.
-            let is_hidden =
+            let is_superseded =
                 name == "address" && get("vip_address").is_some_and(|vip| !vip.is_empty());
             if let Some(text) = get(name)
-                && !is_hidden
+                && !is_superseded
             {
                 self.add(name, key, &text);
             }
@@ -107,47 +145,14 @@ impl Overrides {
         let Value::Map(top) = &mut root.value else { return };
 
         // Variables come after flags, and so take precedence.
+        let has_backends = self.has_backends();
         for (item, line) in self.items.iter().zip(FIRST_SYNTHETIC_LINE..) {
-            match item.key {
-                Key::Text(key) => set(top, key, line, item.trimmed_text()),
-                Key::Vip(key) => {
-                    remove_vips(top);
-                    set(top, key, line, item.trimmed_text());
-                }
-                Key::Flag(key) => set(top, key, line, boolean(&item.text)),
-                Key::LocalPeer => {
-                    if let Some(peer) = peers(&item.text, line).into_iter().next() {
-                        set(top, "localPeer", line, peer);
-                    }
-                }
-                Key::RemotePeers => {
-                    let list = peers(&item.text, line).into_iter();
-                    let list = list.map(|value| Node { line, value }).collect();
-                    set(top, "remotePeers", line, Value::List(list));
-                }
-                Key::Backends => {
-                    let list = words::list(&item.text)
-                        .map(|word| Node { line, value: backend(word, line) });
-                    set_balancer(top, "backends", line, Value::List(list.collect()));
-                }
-                // A key alone creates no load balancer; only backends do.
-                Key::Balancer(key) if has_balancer(top) || self.has_backends() => {
-                    set_balancer(top, key, line, item.trimmed_text());
-                }
-                Key::BalancerFlag(key) if has_balancer(top) || self.has_backends() => {
-                    set_balancer(top, key, line, boolean(&item.text));
-                }
-                Key::NoVip => {
-                    if words::boolean(&item.text) == Some(true) {
-                        remove_vips(top);
-                    }
-                }
-                Key::Balancer(_) | Key::BalancerFlag(_) | Key::Nothing(_) => {}
-            }
+            item.write_into(top, line, has_backends);
         }
     }
 
-    /// A notice for each ignored override.
+    /// Returns a notice for each flag or variable that is ignored, either always or because `root`, the YAML tree with
+    /// the overrides applied, has no load balancer.
     pub(super) fn notices(&self, root: &Node) -> Vec<String> {
         let has_balancer = matches!(&root.value, Value::Map(top) if has_balancer(top));
 
@@ -181,15 +186,21 @@ impl Overrides {
         problems
     }
 
-    /// If a problem comes from a flag or environment variable, replaces its made-up line number with that name.
-    pub(super) fn name(&self, mut problem: Problem) -> Problem {
-        let index = problem.line.and_then(|line| line.checked_sub(FIRST_SYNTHETIC_LINE));
-        let item = index.and_then(|index| self.items.get(usize::try_from(index).ok()?));
-        if let Some(item) = item {
+    /// If a problem comes from a flag or environment variable, replaces its synthetic line number with that name.
+    pub(super) fn with_origin(&self, mut problem: Problem) -> Problem {
+        if let Some(line) = problem.line
+            && let Some(item) = self.item_at_line(line)
+        {
             problem.origin = Some(item.name.clone());
             problem.line = None;
         }
         problem
+    }
+
+    /// The override that has this synthetic line number; `None` for a line of the file.
+    fn item_at_line(&self, line: u64) -> Option<&Override> {
+        let index = line.checked_sub(FIRST_SYNTHETIC_LINE)?;
+        self.items.get(usize::try_from(index).ok()?)
     }
 
     fn has_backends(&self) -> bool {
@@ -255,16 +266,22 @@ fn set_text(map: &mut Vec<Entry>, key: &str, line: u64, text: &str) {
     set(map, key, line, Value::Text(text.to_owned()));
 }
 
-fn has_balancer(top: &[Entry]) -> bool {
-    let list = top.iter().find(|entry| entry.is("loadBalancers"));
-    list.is_some_and(|entry| matches!(&entry.value.value, Value::List(list) if !list.is_empty()))
+/// Builds a YAML list whose items all have the line number `line`.
+fn list(items: impl IntoIterator<Item = Value>, line: u64) -> Value {
+    Value::List(items.into_iter().map(|value| Node { line, value }).collect())
 }
 
-/// Sets a key of the first load balancer, creating it if needed. The reader reports a malformed entry later.
+fn has_balancer(top: &[Entry]) -> bool {
+    let Some(entry) = top.iter().find(|entry| entry.is("loadBalancers")) else { return false };
+    matches!(&entry.value.value, Value::List(balancers) if !balancers.is_empty())
+}
+
+/// Sets a key of the first load balancer in the file's top-level map `top`, and creates one if there is none. Does
+/// nothing if that entry is not a map, which validation reports later.
 fn set_balancer(top: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
     if !has_balancer(top) {
         let mut keys = Vec::new();
-        // The default of Go kube-vip's flag.
+        // 8080 is the default of Go kube-vip's flag for this port.
         set_text(&mut keys, "port", line, "8080");
         let balancer = Node { line, value: Value::Map(keys) };
         set(top, "loadBalancers", line, Value::List(vec![balancer]));
@@ -284,7 +301,8 @@ fn boolean(text: &str) -> Value {
     words::boolean(text).map_or_else(|| Value::Text(text.trim().to_owned()), Value::Bool)
 }
 
-/// Parses a peer list, merging the addresses of entries with the same id.
+/// Converts comma-separated `id:address:port` entries to a YAML map for each peer, with the line number `line`. Entries
+/// with the same id are merged into one peer with several addresses, and invalid ones are skipped.
 fn peers(text: &str, line: u64) -> Vec<Value> {
     struct MergedPeer<'a> {
         id: &'a str,
@@ -314,7 +332,8 @@ fn peer(id: &str, port: Option<&str>, addresses: &[&str], line: u64) -> Value {
     Value::Map(keys)
 }
 
-/// Converts a backend argument to YAML; the reader validates it.
+/// Converts a backend from a flag or variable, a URL or `address[:port]`, to a YAML map with the line number `line`.
+/// Invalid text becomes the `address`, for validation to report later.
 fn backend(word: &str, line: u64) -> Value {
     let mut keys = Vec::new();
     if word.contains("://") {

@@ -18,7 +18,8 @@ pub(super) struct Peers {
     pub(super) remote: Vec<Peer>,
 }
 
-/// Parses the peers; `host` is the default peer id of a host without peers.
+/// Parses `localPeer` and `remotePeers`. Returns `None` after reporting an invalid or missing peer. `host` is this
+/// host's name, which is its peer id if it may omit `localPeer`.
 pub(super) fn read(
     section: &Section<'_>,
     vips: &[IpAddr],
@@ -28,17 +29,17 @@ pub(super) fn read(
     let reader = Reader { vips, single_node };
     let local = reader.local_peer(section, host);
 
-    let others = section.list("remotePeers");
-    if single_node && !others.is_empty() {
+    let remote_entries = section.list("remotePeers");
+    if single_node && !remote_entries.is_empty() {
         let message = format!(
             "{} other hosts, but `singleNode: true` says there are none; \
              remove one of the two keys",
-            others.len()
+            remote_entries.len()
         );
         section.problem("remotePeers", message);
     }
 
-    let remote = reader.remote_peers(section, others, local.as_ref())?;
+    let remote = reader.remote_peers(section, remote_entries, local.as_ref())?;
     Some(Peers { local: local?, remote })
 }
 
@@ -52,7 +53,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Parses `localPeer`. A single node, or a VRRP host without peers, may omit it and is then named `host`.
+    /// Parses `localPeer` in the top-level section. A single node, or a VRRP host without peers, may omit it and then
+    /// gets the id `host`. For any other host, a missing one is reported.
     fn local_peer(&self, top: &Section<'_>, host: &str) -> Option<Peer> {
         if top.has("localPeer") {
             return self.peer(&top.child("localPeer", &KEYS)?);
@@ -70,15 +72,16 @@ impl Reader<'_> {
 
         let message = "missing; set this host's id and address \
                        (or `singleNode: true` if there are no other hosts)";
-        top.missing("localPeer", message);
+        top.report_missing("localPeer", message);
         None
     }
 
-    /// Parses the entries of `remotePeers`, each with its path; `None` if any is invalid or a duplicate.
+    /// Parses the `entries` of `remotePeers`, each given with its key path, and skips one that repeats the `local`
+    /// peer. Returns `None` after reporting any entry that is invalid or clashes with an earlier peer.
     fn remote_peers(
         &self,
         top: &Section<'_>,
-        others: Vec<(&Node, String)>,
+        entries: Vec<(&Node, String)>,
         local: Option<&Peer>,
     ) -> Option<Vec<Peer>> {
         let mut seen = DistinctPeers::default();
@@ -86,9 +89,10 @@ impl Reader<'_> {
             // The first peer cannot be a duplicate, so there is no error to report.
             seen.add(local, "localPeer");
         }
+
         let mut remote = Vec::new();
         let mut are_all_valid = true;
-        for (node, path) in others {
+        for (node, path) in entries {
             let Some(entry) = Section::new(node, path, &KEYS, top.diagnostics) else {
                 are_all_valid = false;
                 continue;
@@ -102,8 +106,8 @@ impl Reader<'_> {
             if local.is_some_and(|local| is_same_host(local, &peer)) {
                 continue;
             }
-            if let Some((key, refusal)) = seen.add(&peer, &entry.path) {
-                entry.problem(key, refusal);
+            if let Some((duplicate_key, message)) = seen.add(&peer, &entry.path) {
+                entry.problem(duplicate_key, message);
                 are_all_valid = false;
             }
             remote.push(peer);
@@ -136,7 +140,8 @@ impl Reader<'_> {
         (pods.len() == words.len()).then_some(pods)
     }
 
-    /// Parses one Pod CIDR of a host that already has `earlier`. The error continues a sentence that starts with it.
+    /// Parses one of a host's Pod CIDRs. `earlier` holds those that were listed before it. The error is worded to
+    /// follow the quoted text in a message.
     fn pod_network(&self, text: &str, earlier: &[IpNet]) -> anyhow::Result<IpNet> {
         let Ok(network) = text.parse::<IpNet>() else {
             bail!("is invalid: expected a CIDR, e.g. 10.244.1.0/24");
@@ -154,32 +159,32 @@ impl Reader<'_> {
     /// Parses a peer's `address`, which may be a list; `None` if it is missing or any entry is invalid.
     fn addresses(&self, entry: &Section<'_>) -> Option<Vec<IpAddr>> {
         if entry.is_blank("address") {
-            entry.missing("address", "missing; set the host's own IP address");
+            entry.report_missing("address", "missing; set the host's own IP address");
             return None;
         }
 
         let words = entry.string_list("address");
-        let found: Vec<Located<IpAddr>> =
+        let parsed: Vec<Located<IpAddr>> =
             words.iter().filter_map(|word| address(word, entry.diagnostics)).collect();
 
-        let mut addresses = Vec::new();
-        for address in &found {
+        let mut accepted = Vec::new();
+        for address in &parsed {
             let ip = address.value;
-            match rules::peer_address(ip, &addresses, self.vips, self.single_node) {
-                Some(refusal) => entry.diagnostics.problem(address.line, &address.path, refusal),
-                None => addresses.push(ip),
+            match rules::peer_address(ip, &accepted, self.vips, self.single_node) {
+                Some(message) => entry.diagnostics.problem(address.line, &address.path, message),
+                None => accepted.push(ip),
             }
         }
 
-        let are_all_valid = addresses.len() == words.len();
-        (are_all_valid && !addresses.is_empty()).then_some(addresses)
+        let are_all_valid = accepted.len() == words.len();
+        (are_all_valid && !accepted.is_empty()).then_some(accepted)
     }
 }
 
 fn id(entry: &Section<'_>) -> Option<String> {
     let id = entry.required_text("id", "set a unique name for each host")?;
-    if let Some(refusal) = rules::peer_id(&id.value) {
-        entry.problem("id", refusal);
+    if let Some(message) = rules::peer_id(&id.value) {
+        entry.problem("id", message);
         return None;
     }
     Some(id.value)

@@ -88,26 +88,31 @@ fn timeouts(entry: &Section<'_>) -> Option<Timeouts> {
     })
 }
 
-/// Reads `port`, which for a proxy may be a range. Returns the first port, and stores the last in `options`.
+/// Reads a load balancer's `port`, which with the TCP proxy may be a range `FIRST-LAST`. Returns the first port, and
+/// stores the last in `options` if it is another one. Returns `None` if the key is absent or invalid.
 pub(super) fn ports(entry: &Section<'_>, options: &mut ProxyOptions) -> Option<u16> {
-    let Some((first, last)) = entry.split("port", '-') else { return entry.port("port") };
+    let Some((first_text, last_text)) = entry.split_value("port", '-') else {
+        return entry.port("port");
+    };
 
-    let (Ok(first @ 1..), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>()) else {
-        let shown = quote(&format!("{first}-{last}"));
-        entry.problem(
-            "port",
-            format!("{shown} is invalid: expected a port, or a range like 30000-32767"),
-        );
+    let (Some(first), Ok(last)) = (parse_nonzero_port(first_text), last_text.parse::<u16>()) else {
+        let shown = quote(&format!("{first_text}-{last_text}"));
+        let message = format!("{shown} is invalid: expected a port, or a range like 30000-32767");
+        entry.problem("port", message);
         return None;
     };
     if last < first {
         entry.problem("port", format!("{first}-{last} is empty; write {last}-{first}"));
         return None;
     }
-    if !entry.is("forwardingMethod", "proxy") {
+    if !entry.has_value("forwardingMethod", "proxy") {
         entry.problem("port", "a range needs the TCP proxy; set `forwardingMethod: proxy`");
     }
 
     options.last_port = (first < last).then_some(last);
     Some(first)
+}
+
+fn parse_nonzero_port(text: &str) -> Option<u16> {
+    text.parse::<u16>().ok().filter(|port| *port != 0)
 }

@@ -16,7 +16,7 @@ use crate::config::{
     Election, GroupOptions, Owner, Quorum, SecretSource, Vip, VipInterface, Vips, rules,
 };
 use crate::text::quote;
-use crate::text::yaml::Value;
+use crate::text::yaml::{Entry, Value};
 
 pub(super) const KEYS: [&str; 8] =
     ["stateDir", "weight", "prefer", "heartbeat", "lease", "deadAfter", "election", "witness"];
@@ -52,34 +52,37 @@ impl ParsedElection {
     }
 }
 
-/// Parses `election` and related keys. The default is a quorum if there are peers.
+/// Parses how the VIPs' owners are elected. Without an `election` or `vrrp` key, a host that has peers uses a quorum. A
+/// host with neither a quorum nor VRRP gets the default settings. `peers` is `None` if their keys are invalid.
 pub(super) fn read(
     section: &Section<'_>,
     single_node: bool,
     peers: Option<&Peers>,
     vips: &[IpAddr],
 ) -> ParsedElection {
-    let alone = single_node || peers.is_some_and(|peers| peers.remote.is_empty());
+    let is_alone = single_node || peers.is_some_and(|peers| peers.remote.is_empty());
     let method = section.text("election");
     let method = method.as_ref().map(|text| text.value.as_str());
 
     if section.has("vrrp") || method == Some("vrrp") {
         report_conflicts_with_vrrp(section, method, single_node);
-        return by_vrrp(section, vips);
+        return read_vrrp_election(section, vips);
     }
 
-    let (quorum, preferences) = quorum(section, peers, vips);
-    if quorum.witness && (alone || method == Some("file")) {
+    let (quorum, preferences) = read_quorum(section, peers, vips);
+    // A witness is a host that only votes, so it is useless without a quorum.
+    if quorum.witness && (is_alone || method == Some("file")) {
         section.problem("quorum", "a witness needs `remotePeers` and `election: quorum`");
     }
 
-    let has_quorum = !alone && matches!(method, None | Some("quorum"));
+    let has_quorum = !is_alone && matches!(method, None | Some("quorum"));
     if !has_quorum {
         report_without_quorum(section, method);
         return ParsedElection::default();
     }
 
     let host_count = peers.map_or(1, |peers| peers.remote.len() + 1);
+    // An even number of hosts tolerates no more failures than one host fewer.
     if let Some(warning) = even_number(host_count) {
         section.diagnostics.notice("remotePeers", &warning);
     }
@@ -128,36 +131,41 @@ fn report_unused_keys(section: &Section<'_>, why: &str) {
 
 /// Parses the election settings of a host that uses VRRP. A shared secret is optional there, and is used only if the
 /// file configures it.
-fn by_vrrp(section: &Section<'_>, vips: &[IpAddr]) -> ParsedElection {
-    let (groups, interfaces) = vrrp::read(section, vips);
-    let (groups, group_options) = groups.into_iter().unzip();
-    let secret = Some(secret(section)).filter(|source| *source != SecretSource::Environment);
+fn read_vrrp_election(section: &Section<'_>, vips: &[IpAddr]) -> ParsedElection {
+    let vrrp::ParsedGroups { groups, group_options, interfaces } = vrrp::read(section, vips);
+    let secret = match secret(section) {
+        // This is the default source, so the file has configured none.
+        SecretSource::Environment => None,
+        source => Some(source),
+    };
+
     let election = Election::Vrrp(Box::new(Vrrp { groups, secret, discovered: false }));
     ParsedElection { election, interfaces, group_options, ..ParsedElection::default() }
 }
 
-/// Parses `quorum` and the secret. Also returns the preferred host ids by VIP.
-fn quorum(
-    section: &Section<'_>,
+/// Parses the shared secret and the `quorum` section, which may be absent. Returns the quorum's settings, and the ids
+/// of the hosts that each VIP prefers as its owner.
+fn read_quorum(
+    top: &Section<'_>,
     peers: Option<&Peers>,
     vips: &[IpAddr],
 ) -> (Quorum, BTreeMap<IpAddr, Vec<String>>) {
-    let quorum_section = section.child("quorum", &KEYS);
+    let section = top.child("quorum", &KEYS);
     let mut quorum = Quorum {
-        secret: secret(section),
+        secret: secret(top),
         state_dir: PathBuf::from(STATE_DIR),
         weight: 1,
         timing: Timing::default(),
         discovered: false,
         witness: false,
     };
-    let Some(section) = quorum_section else { return (quorum, BTreeMap::new()) };
+    let Some(section) = section else { return (quorum, BTreeMap::new()) };
 
     quorum.timing = timing(&section);
     quorum.witness = section.boolean("witness").unwrap_or(false);
     quorum.weight = section.number("weight", 0, 1000).unwrap_or(1);
-    if let Some(path) = path(&section, "stateDir") {
-        quorum.state_dir = path;
+    if let Some(state_dir) = absolute_path(&section, "stateDir") {
+        quorum.state_dir = state_dir;
     }
 
     (quorum, preferences(&section, peers, vips))
@@ -181,39 +189,48 @@ fn timing(section: &Section<'_>) -> Timing {
     timing
 }
 
-/// Parses `prefer`: one list of host ids, or a list per VIP.
+/// Parses `quorum.prefer`, and returns the ids of the hosts that each VIP prefers as its owner. The value is either one
+/// list for all VIPs, or a map from VIPs to their lists.
 fn preferences(
     quorum: &Section<'_>,
     peers: Option<&Peers>,
     vips: &[IpAddr],
 ) -> BTreeMap<IpAddr, Vec<String>> {
-    let mut found = BTreeMap::new();
-    let Some(node) = quorum.get("prefer") else { return found };
+    let Some(node) = quorum.get("prefer") else { return BTreeMap::new() };
     let Value::Map(entries) = &node.value else {
         let ids = host_ids(quorum, "prefer", peers);
         return vips.iter().map(|vip| (*vip, ids.clone())).collect();
     };
 
-    // The keys are addresses, so `Section` must accept them all. They are validated below.
+    // The map's keys are addresses, so all of them are passed as known keys. They are validated below.
     let keys: Vec<&str> = entries.iter().map(|entry| entry.key.as_str()).collect();
-    let path = quorum.path_of("prefer");
-    let Some(section) = Section::new(node, path, &keys, quorum.diagnostics) else { return found };
+    let Some(section) = quorum.child("prefer", &keys) else { return BTreeMap::new() };
 
+    let mut ids_by_vip = BTreeMap::new();
     for entry in entries {
-        let line = entry.line;
-        let vip = Located { value: entry.key.clone(), line, path: section.path_of(&entry.key) };
-        let Some(vip) = address(&vip, quorum.diagnostics) else { continue };
-        if vips.contains(&vip.value) {
-            found.insert(vip.value, host_ids(&section, &entry.key, peers));
-        } else {
-            let message = format!("{} is not one of the configured VIPs", vip.value);
-            quorum.diagnostics.problem(line, &vip.path, message);
+        if let Some(vip) = key_as_vip(&section, entry, vips) {
+            ids_by_vip.insert(vip, host_ids(&section, &entry.key, peers));
         }
     }
-    found
+    ids_by_vip
 }
 
-/// Reads a list of peer ids, and warns about those that are not configured.
+/// Parses the key of a map's entry as an address. Returns `None` after reporting that it is not one of the `vips`.
+fn key_as_vip(section: &Section<'_>, entry: &Entry, vips: &[IpAddr]) -> Option<IpAddr> {
+    let path = section.path_of(&entry.key);
+    let key = Located { value: entry.key.clone(), line: entry.line, path };
+    let ip = address(&key, section.diagnostics)?.value;
+
+    if !vips.contains(&ip) {
+        let message = format!("{ip} is not one of the configured VIPs");
+        section.diagnostics.problem(key.line, &key.path, message);
+        return None;
+    }
+    Some(ip)
+}
+
+/// Reads a list of peer ids, and adds a notice for each that is not among the `peers`. If the peers are invalid, and so
+/// `None`, the ids are not checked.
 fn host_ids(section: &Section<'_>, key: &str, peers: Option<&Peers>) -> Vec<String> {
     let mut ids = Vec::new();
     for Located { value: id, path, .. } in section.string_list(key) {
@@ -230,18 +247,19 @@ fn host_ids(section: &Section<'_>, key: &str, peers: Option<&Peers>) -> Vec<Stri
     ids
 }
 
-/// Reads the source of the shared secret. After a reported error, the result is only a placeholder.
+/// Reads where the peers' shared secret comes from: at most one of `secret`, `secretFile` and `insecurePeers`, or else
+/// the environment. After reporting an error, it returns `Insecure` as a placeholder, since the file is refused anyway.
 fn secret(section: &Section<'_>) -> SecretSource {
-    let insecure = section.boolean("insecurePeers").unwrap_or(false);
-    let text = section.text("secret").filter(|text| !text.value.is_empty());
-    let file = path(section, "secretFile");
+    let is_insecure = section.boolean("insecurePeers").unwrap_or(false);
+    let text = section.text("secret");
+    let file = absolute_path(section, "secretFile");
 
     match (text, file) {
         (Some(_), Some(_)) => {
             section.problem("secretFile", "conflicts with `secret`; remove one of them");
             SecretSource::Insecure
         }
-        (Some(_), None) | (None, Some(_)) if insecure => {
+        (Some(_), None) | (None, Some(_)) if is_insecure => {
             let message = "conflicts with `secret` and `secretFile`; remove one of them";
             section.problem("insecurePeers", message);
             SecretSource::Insecure
@@ -249,19 +267,22 @@ fn secret(section: &Section<'_>) -> SecretSource {
         (Some(text), None) => match text.value.parse() {
             Ok(secrets) => SecretSource::Text(secrets),
             Err(error) => {
-                let error: SecretError = error;
-                let message = error.to_string();
-                section.problem("secret", message.trim_start_matches("secret: ").to_owned());
+                report_invalid_secret(section, &error);
                 SecretSource::Insecure
             }
         },
         (None, Some(file)) => SecretSource::File(file),
-        (None, None) if insecure => SecretSource::Insecure,
+        (None, None) if is_insecure => SecretSource::Insecure,
         (None, None) => SecretSource::Environment,
     }
 }
 
-fn path(section: &Section<'_>, key: &str) -> Option<PathBuf> {
+/// Reports `error` without its prefix, which would repeat the name of the key.
+fn report_invalid_secret(section: &Section<'_>, error: &SecretError) {
+    section.problem("secret", error.to_string().trim_start_matches("secret: "));
+}
+
+fn absolute_path(section: &Section<'_>, key: &str) -> Option<PathBuf> {
     let text = section.text(key)?.value;
     if rules::is_absolute_path(&text) {
         return Some(PathBuf::from(text));

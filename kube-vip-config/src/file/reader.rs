@@ -50,11 +50,12 @@ pub(super) struct Section<'a> {
     pub(super) path: String,
     pub(super) diagnostics: &'a Diagnostics,
     /// Keys already suggested for a typo, which are not also reported as missing.
-    mistyped: Vec<String>,
+    suggested_keys: Vec<String>,
 }
 
 impl<'a> Section<'a> {
-    /// Wraps a map, and reports its unknown and duplicate keys.
+    /// Wraps the YAML map `node`, which is at the key path `path`, and reports its keys that are duplicates or not in
+    /// `known`. Returns `None` after reporting that the node is not a map.
     pub(super) fn new(
         node: &'a Node,
         path: String,
@@ -70,7 +71,7 @@ impl<'a> Section<'a> {
         };
 
         let mut section =
-            Self { entries, line: node.line, path, diagnostics, mistyped: Vec::new() };
+            Self { entries, line: node.line, path, diagnostics, suggested_keys: Vec::new() };
         for (index, entry) in entries.iter().enumerate() {
             // Keys are case-insensitive, as in Go kube-vip, which writes them capitalised.
             if let Some(first) = entries[..index].iter().find(|first| first.is(&entry.key)) {
@@ -92,12 +93,12 @@ impl<'a> Section<'a> {
         self.diagnostics.problem(entry.line, &self.path_of(&entry.key), message);
     }
 
-    /// Reports an unknown key, and suggests a similar known one. That one is remembered, so that it is not also
-    /// reported as missing.
+    /// Reports an unknown key, and suggests a similar known key. The suggested key is remembered, so that it is not
+    /// also reported as missing.
     fn report_unknown(&mut self, entry: &Entry, known: &[&str]) {
         let remedy = match nearest(&entry.key, known) {
             Some(near) => {
-                self.mistyped.push(near.to_owned());
+                self.suggested_keys.push(near.to_owned());
                 format!("did you mean {near:?}?")
             }
             None => "see docs/hosts.md for the valid keys".to_owned(),
@@ -140,7 +141,7 @@ impl<'a> Section<'a> {
     /// Reads a required string; `missing` is the remedy to report if it is absent.
     pub(super) fn required_text(&self, key: &str, missing: &str) -> Option<Located<String>> {
         if self.is_blank(key) {
-            self.missing(key, &format!("missing; {missing}"));
+            self.report_missing(key, &format!("missing; {missing}"));
             return None;
         }
         self.text(key)
@@ -156,8 +157,8 @@ impl<'a> Section<'a> {
     }
 
     /// Reports a missing key, unless a misspelling of it was already reported.
-    pub(super) fn missing(&self, key: &str, message: &str) {
-        if !self.mistyped.iter().any(|meant| meant == key) {
+    pub(super) fn report_missing(&self, key: &str, message: &str) {
+        if !self.suggested_keys.iter().any(|meant| meant == key) {
             // The top-level map has no line number.
             let line = if self.path.is_empty() { 0 } else { self.line_of(key) };
             self.diagnostics.problem(line, &self.path_of(key), message);
@@ -175,6 +176,7 @@ impl<'a> Section<'a> {
         None
     }
 
+    /// Reads a boolean, which may also be a word such as `yes` or `no`. Reports any other value.
     pub(super) fn boolean(&self, key: &str) -> Option<bool> {
         let node = self.get(key)?;
         match &node.value {
@@ -203,34 +205,38 @@ impl<'a> Section<'a> {
         Some(Located { value, line: node.line, path: self.path_of(key) })
     }
 
-    /// Whether the value is this word, in any case.
-    pub(super) fn is(&self, key: &str, word: &str) -> bool {
+    /// Whether the value of `key` is `word`, ignoring case.
+    pub(super) fn has_value(&self, key: &str, word: &str) -> bool {
         let Some(Node { value: Value::Text(text), .. }) = self.get(key) else { return false };
         text.trim().eq_ignore_ascii_case(word)
     }
 
-    /// The two parts of a string with this separator, without blanks.
-    pub(super) fn split(&self, key: &str, separator: char) -> Option<(&'a str, &'a str)> {
+    /// Splits the string under `key` at the first `separator`, and trims both parts.
+    pub(super) fn split_value(&self, key: &str, separator: char) -> Option<(&'a str, &'a str)> {
         let Value::Text(text) = &self.get(key)?.value else { return None };
         let (before, after) = text.split_once(separator)?;
         Some((before.trim(), after.trim()))
     }
 
-    /// Reads a key whose value must be one of `words`, and returns the value paired with that word. Any other is
-    /// reported, with the list of valid words.
-    pub(super) fn choice<T: Copy>(&self, key: &str, words: &[(&str, T)]) -> Option<T> {
-        // A blank value is no error, and `text` reports one that is not a string.
+    /// Reads a key whose value must be one of the words in `choices`, and returns the value paired with that word. Any
+    /// other word is reported, with the list of valid ones.
+    pub(super) fn choice<T: Copy>(&self, key: &str, choices: &[(&str, T)]) -> Option<T> {
+        // Stop here if the value is blank, which is no error, or is not a string, which `text` reports.
         self.text(key)?;
-        if let Some((_, value)) = words.iter().find(|(word, _)| self.is(key, word)) {
-            return Some(*value);
+        for (word, value) in choices {
+            if self.has_value(key, word) {
+                return Some(*value);
+            }
         }
 
-        let ((last, _), others) = words.split_last()?;
-        let others = Vec::from_iter(others.iter().map(|(word, _)| *word)).join(", ");
-        self.report_invalid(key, self.get(key)?, &format!("{others} or {last}"))
+        let words = Vec::from_iter(choices.iter().map(|(word, _)| *word));
+        let (last_word, other_words) = words.split_last()?;
+        let expected = format!("{} or {last_word}", other_words.join(", "));
+        self.report_invalid(key, self.get(key)?, &expected)
     }
 
-    /// Reads a string or a list of them, and keeps blanks and commas.
+    /// Reads a string or a list of strings verbatim, without trimming them or splitting them at commas. Integers become
+    /// text, empty strings are dropped, and values of other types are reported.
     pub(super) fn strings(&self, key: &str) -> Vec<String> {
         let nodes = match self.get(key) {
             Some(Node { value: Value::List(list), .. }) => &list[..],
@@ -264,19 +270,19 @@ impl<'a> Section<'a> {
             .collect()
     }
 
-    /// Reads a display name, truncating it and replacing control characters.
-    pub(super) fn name(&self, key: &str) -> Option<String> {
+    /// Reads a name, truncating it and replacing its control characters. Adds a notice if that changes it.
+    pub(super) fn printable_name(&self, key: &str) -> Option<String> {
         /// The name length limit of Kubernetes.
         const MAX_LEN: usize = 253;
 
         let text = self.text(key)?;
-        let short: String = text.value.chars().take(MAX_LEN).collect();
-        let short = words::printable(&short).into_owned();
-        if short != text.value {
+        let truncated: String = text.value.chars().take(MAX_LEN).collect();
+        let name = words::printable(&truncated).into_owned();
+        if name != text.value {
             self.diagnostics
-                .notice(&text.path, &format!("too long or not printable; using {}", quote(&short)));
+                .notice(&text.path, &format!("too long or not printable; using {}", quote(&name)));
         }
-        Some(short)
+        Some(name)
     }
 
     /// Reads an integer within inclusive bounds.
@@ -298,13 +304,14 @@ impl<'a> Section<'a> {
     /// Reads a duration such as `3s` or `500ms`, within bounds.
     pub(super) fn duration(&self, key: &str, bounds: RangeInclusive<Duration>) -> Option<Duration> {
         let text = self.text(key)?;
-        let found = duration(&text.value).filter(|duration| bounds.contains(duration));
+        let found = parse_duration(&text.value).filter(|duration| bounds.contains(duration));
         if found.is_none() {
             self.problem(key, rules::invalid_duration(&text.value, &bounds));
         }
         found
     }
 
+    /// Reads a port from 1 to 65535, written as a number or a string. Reports any other value.
     pub(super) fn port(&self, key: &str) -> Option<u16> {
         let node = self.get(key)?;
         let number = match &node.value {
@@ -327,7 +334,7 @@ impl<'a> Section<'a> {
         self.get(key).is_some_and(|node| matches!(node.value, Value::Int(0)))
     }
 
-    /// A list's elements with their paths.
+    /// The elements of the list under `key`, each with its key path for messages. Reports a value that is not a list.
     pub(super) fn list(&self, key: &str) -> Vec<(&'a Node, String)> {
         let Some(node) = self.get(key) else { return Vec::new() };
         let path = self.path_of(key);
@@ -354,42 +361,42 @@ impl<'a> Section<'a> {
             .collect()
     }
 
-    /// Reads a selection of `vips`; `None` if the key is blank.
-    pub(super) fn subset(&self, key: &str, vips: &[IpAddr]) -> Option<Vec<IpAddr>> {
+    /// Reads a list of addresses that selects some of `vips`, and returns the selected ones in the order of `vips`.
+    /// Reports the lowest address that is not among them. Returns `None` if the key is blank.
+    pub(super) fn selected_vips(&self, key: &str, vips: &[IpAddr]) -> Option<Vec<IpAddr>> {
         if self.is_blank(key) {
             return None;
         }
 
-        // The subset keeps the order of `vips`. What remains in `unmatched` is not a VIP.
         let mut unmatched = BTreeSet::from_iter(self.addresses(key));
-        let mut subset = Vec::new();
+        let mut selected = Vec::new();
         for vip in vips {
-            if unmatched.remove(vip) {
-                subset.push(*vip);
+            let is_listed = unmatched.remove(vip);
+            if is_listed {
+                selected.push(*vip);
             }
         }
 
-        if let Some(other) = unmatched.first() {
-            self.problem(
-                key,
-                format!("{other} is not one of the configured VIPs; add it to `vip`"),
-            );
+        if let Some(address) = unmatched.first() {
+            let message = format!("{address} is not one of the configured VIPs; add it to `vip`");
+            self.problem(key, message);
         }
-        Some(subset)
+        Some(selected)
     }
 
-    /// Reads a YAML list or a comma-separated string.
+    /// Reads a string or a list of strings, and splits each at its commas. Reports list elements that are not strings.
     pub(super) fn string_list(&self, key: &str) -> Vec<Located<String>> {
         let Some(node) = self.get(key) else { return Vec::new() };
         if !matches!(node.value, Value::List(_)) {
-            return self.text(key).map(|text| split(&text)).unwrap_or_default();
+            return self.text(key).map(|text| split_at_commas(&text)).unwrap_or_default();
         }
 
         let mut words = Vec::new();
         for (node, path) in self.list(key) {
             match &node.value {
                 Value::Text(text) => {
-                    words.extend(split(&Located { value: text.clone(), line: node.line, path }));
+                    let element = Located { value: text.clone(), line: node.line, path };
+                    words.extend(split_at_commas(&element));
                 }
                 other => {
                     let message = format!(
@@ -405,7 +412,7 @@ impl<'a> Section<'a> {
 }
 
 /// Parses a duration such as `1m30s` or `500ms`, without fractions.
-fn duration(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     if text.is_empty() {
         return None;
     }
@@ -433,7 +440,7 @@ fn duration(text: &str) -> Option<Duration> {
 }
 
 /// Splits a comma-separated value into trimmed, non-empty items, which keep its position for error messages.
-fn split(text: &Located<String>) -> Vec<Located<String>> {
+fn split_at_commas(text: &Located<String>) -> Vec<Located<String>> {
     let words = text.value.split(',').map(str::trim).filter(|word| !word.is_empty());
     words
         .map(|word| Located { value: word.to_owned(), line: text.line, path: text.path.clone() })

@@ -30,7 +30,7 @@ pub(super) fn keys() -> impl Iterator<Item = &'static str> {
 }
 
 /// Adds a notice for each ignored key that is set. Values are omitted, because some are secrets.
-pub(super) fn notices(section: &Section<'_>) {
+pub(super) fn report_ignored_keys(section: &Section<'_>) {
     for (key, why) in &KEYS {
         if section.get(key).is_some_and(|node| !is_zero(node)) {
             section.diagnostics.notice(&section.path_of(key), why);

@@ -18,28 +18,31 @@ pub(super) fn read(top: &Section<'_>, vips: &[IpAddr]) -> Vec<VipRoute> {
         .collect()
 }
 
-/// Parses one route. Its `vip` may be omitted if the file has only one.
+/// Parses one entry of `routes`: a route that exists while this host holds the entry's `vip`. That key may be omitted
+/// if the file has only one VIP. Returns `None` after reporting an invalid `vip` or `to`.
 fn route(section: &Section<'_>, vips: &[IpAddr]) -> Option<VipRoute> {
-    let selected = section.subset("vip", vips);
-    let &[vip] = selected.as_deref().unwrap_or(vips) else {
+    let selected = section.selected_vips("vip", vips);
+    let candidates = selected.as_deref().unwrap_or(vips);
+    let &[vip] = candidates else {
         section.problem("vip", "expected the one VIP that the route follows");
         return None;
     };
 
     let gateway = section.address("via");
     let source = section.address("source");
-    let text = section.required_text("to", "set a network, or default")?.value;
+    let destination_text = section.required_text("to", "set a network, or default")?.value;
 
-    let destination = if section.is("to", "default") {
+    let destination = if section.has_value("to", "default") {
         default_network(gateway.unwrap_or(vip))
     } else {
-        parse_network(&text)
+        parse_network(&destination_text)
     };
     let destination = destination
         .filter(|network| is_same_family(network, gateway) && is_same_family(network, source));
     let Some(destination) = destination else {
         let expected = "a network like 10.1.0.0/16, of the same IP version as `via` and `source`";
-        section.problem("to", format!("{} is invalid: expected {expected}", quote(&text)));
+        let message = format!("{} is invalid: expected {expected}", quote(&destination_text));
+        section.problem("to", message);
         return None;
     };
 

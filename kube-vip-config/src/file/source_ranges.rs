@@ -9,14 +9,15 @@ use crate::text::quote;
 
 const KEY: &str = "sourceRanges";
 
-/// Parses `sourceRanges`; `None` allows all clients.
+/// Parses `sourceRanges`, the networks whose clients may connect; `None` allows all clients. Reports an error if the
+/// forwarding method cannot enforce it.
 pub(super) fn read(entry: &Section<'_>) -> Option<Vec<IpNet>> {
     let ranges = networks(entry, KEY);
     if ranges.is_empty() {
         return None;
     }
 
-    if entry.is("forwardingMethod", "bypass") {
+    if entry.has_value("forwardingMethod", "bypass") {
         let message = "cannot be enforced with `forwardingMethod: bypass`, which leaves packets \
                        to the kernel; remove one of them";
         entry.problem(KEY, message);
@@ -24,7 +25,8 @@ pub(super) fn read(entry: &Section<'_>) -> Option<Vec<IpNet>> {
     Some(ranges)
 }
 
-/// Parses a list of networks and single addresses.
+/// Parses a list of CIDRs and single addresses, without duplicates. Reports and omits entries that are invalid or have
+/// host bits set.
 pub(super) fn networks(entry: &Section<'_>, key: &str) -> Vec<IpNet> {
     let mut ranges = Vec::new();
     for Located { value, line, path } in entry.string_list(key) {
@@ -47,7 +49,7 @@ pub(super) fn networks(entry: &Section<'_>, key: &str) -> Vec<IpNet> {
 }
 
 /// Rejects `sourceRanges` for HTTP load balancers, which cannot enforce it.
-pub(super) fn refuse(entry: &Section<'_>) {
+pub(super) fn reject_for_http(entry: &Section<'_>) {
     if !entry.is_blank(KEY) {
         let message = "cannot be enforced with type http; use type tcp, or a firewall";
         entry.problem(KEY, message);

@@ -10,6 +10,7 @@ use super::balancers::{self, Balancers, Defaults};
 use super::overrides::Overrides;
 use super::peers::{self, Peers};
 use super::reader::{Diagnostics, Located, Section, address};
+use super::uplinks::Interfaces;
 use super::{keys, limits, monitoring, quorum, retired, routes, uplinks};
 use crate::config::limits::RequiredEntries;
 use crate::config::{
@@ -18,52 +19,48 @@ use crate::config::{
 use crate::text::yaml::{self, Value};
 use crate::text::{looks_like_a_name, quote};
 
-/// Parses and validates a file with its overrides applied.
+/// Parses and validates a file's `text`, after applying the `overrides` from flags and variables. The file may be empty
+/// if they set something. `source` names the file in errors, and `host` is the default peer id.
 pub(super) fn read(
     text: &str,
     source: &str,
     host: &str,
-    given: &Overrides,
+    overrides: &Overrides,
 ) -> Result<Config, ConfigError> {
     let mut root =
         yaml::parse(text).map_err(|error| ConfigError::whole(source, error.line, error.message))?;
     if matches!(root.value, Value::Null) {
-        if given.is_empty() {
+        if overrides.is_empty() {
             let message = "the file is empty; `kube-vip sample config` prints an example";
             return Err(ConfigError::whole(source, None, message));
         }
         root.value = Value::Map(Vec::new());
     }
 
-    given.apply_to(&mut root);
-    read_tree(&root, source, host, given)
+    overrides.apply_to(&mut root);
+    read_tree(&root, source, host, overrides)
 }
 
-/// Builds and validates the configuration from a YAML tree into which the flags and variables in `given` have been
-/// merged. `source` names the file in errors, and `host` is the default peer id.
+/// Builds and validates the configuration from a YAML tree into which the `overrides` from flags and variables have
+/// been merged. `source` names the file in errors, and `host` is the default peer id.
 pub(super) fn read_tree(
     root: &yaml::Node,
     source: &str,
     host: &str,
-    given: &Overrides,
+    overrides: &Overrides,
 ) -> Result<Config, ConfigError> {
     let diagnostics = Diagnostics::default();
-    let known: Vec<&str> = keys::names().chain(retired::keys()).collect();
-    let parsed = Section::new(root, String::new(), &known, &diagnostics).and_then(|section| {
-        let config = read_config(&section, host)?;
-        retired::notices(&section);
-        Some(config)
-    });
+    let config = read_root(root, host, &diagnostics);
+    let (tree_problems, mut notices) = diagnostics.into_parts();
 
-    // Without a configuration, errors that depend on `singleNode` are not reported.
-    let single_node = parsed.as_ref().is_none_or(|config| config.single_node);
-    let (found, mut notices) = diagnostics.into_parts();
-    let mut problems = given.problems(single_node);
-    problems.extend(found.into_iter().map(|problem| given.name(problem)));
+    // An override may require `singleNode`. If the file is too broken to tell whether that is set, assume that it is.
+    let single_node = config.as_ref().is_none_or(|config| config.single_node);
+    let mut problems = overrides.problems(single_node);
+    problems.extend(tree_problems.into_iter().map(|problem| overrides.with_origin(problem)));
 
-    match parsed {
+    match config {
         Some(mut config) if problems.is_empty() => {
-            notices.extend(given.notices(root));
+            notices.extend(overrides.notices(root));
             config.notices = notices;
             Ok(config)
         }
@@ -71,23 +68,28 @@ pub(super) fn read_tree(
     }
 }
 
+/// Reads the file's top-level map, and adds a notice for each key of Go kube-vip that is ignored. Returns `None` only
+/// after recording an error in `diagnostics`.
+fn read_root(root: &yaml::Node, host: &str, diagnostics: &Diagnostics) -> Option<Config> {
+    let known_keys: Vec<&str> = keys::names().chain(retired::keys()).collect();
+    let section = Section::new(root, String::new(), &known_keys, diagnostics)?;
+    let config = read_config(&section, host)?;
+    retired::report_ignored_keys(&section);
+    Some(config)
+}
+
 /// Builds the configuration from the top-level keys. It reads every key before failing, to report all errors, and
 /// returns `None` only after recording one.
 fn read_config(section: &Section<'_>, host: &str) -> Option<Config> {
-    let mut config = with_plain_keys(section);
+    let mut config = read_independent_keys(section);
     let Config { single_node, start_as_leader, .. } = config;
 
     let (vips, subnets) = read_vips(section);
     let peers = peers::read(section, &vips, single_node, host);
-    let defaults = Defaults {
-        vips: &vips,
-        table_size: table_size(section).unwrap_or_default(),
-        nat_ports: section.has("natPorts"),
-    };
-    let balancers = balancers::read(section, &defaults);
+    let balancers = balancers::read(section, &balancer_defaults(section, &vips));
     let parsed_election = quorum::read(section, single_node, peers.as_ref(), &vips);
 
-    // A witness may use the other hosts' file, but needs neither VIPs nor an interface.
+    // A witness only votes in the quorum. It may use the other hosts' file, but needs neither VIPs nor an interface.
     let is_witness = parsed_election.election.witness().is_some();
     if !is_witness {
         require_vip_or_balancer(section, &vips, &balancers);
@@ -98,27 +100,25 @@ fn read_config(section: &Section<'_>, host: &str) -> Option<Config> {
         groups: parsed_election.group_options.clone(),
         subnets,
         routes: routes::read(section, &vips),
-        has_auto_nat_ports: section.is("natPorts", "auto"),
+        has_auto_nat_ports: section.has_value("natPorts", "auto"),
         has_privileged_commands: section.boolean("privilegedCommands").unwrap_or(false),
     };
 
-    let interfaces = if is_witness { Some(Default::default()) } else { uplinks::read(section) };
+    let interfaces = if is_witness { Some(Interfaces::default()) } else { uplinks::read(section) };
     if is_witness && start_as_leader {
-        section.problem(
-            "startAsLeader",
-            "a witness cannot bootstrap a cluster; set this on another host",
-        );
+        let message = "a witness cannot bootstrap a cluster; set this on another host";
+        section.problem("startAsLeader", message);
     }
 
     let instance = read_instance(section);
     let prometheus_server = monitoring::prometheus_server(section);
     let health_check_port = monitoring::health_check_port(section, prometheus_server);
-    let limits = read_limits(section, &vips, peers.as_ref(), &balancers.balanced);
-    report_if_none_on_vip(section, &config, &vips, &balancers.balanced);
+    let limits = read_limits(section, &vips, peers.as_ref(), &balancers.layer4);
+    report_if_no_balancer_on_vip(section, &config, &vips, &balancers.layer4);
 
     // All keys have been read, so it is now safe to give up on an invalid one.
     let Peers { local, remote } = peers?;
-    let (interface, mut uplinks) = interfaces?;
+    let Interfaces { primary: interface, mut uplinks } = interfaces?;
     add_vip_interfaces(&mut uplinks, &parsed_election);
 
     Some(Config {
@@ -129,8 +129,8 @@ fn read_config(section: &Section<'_>, host: &str) -> Option<Config> {
         remote_peers: remote,
         vips: parsed_election.vips(&vips),
         election: parsed_election.election,
-        load_balancers: balancers.balanced,
-        http_balancers: balancers.proxied,
+        load_balancers: balancers.layer4,
+        http_balancers: balancers.http,
         prometheus_server,
         health_check_port,
         limits,
@@ -138,9 +138,18 @@ fn read_config(section: &Section<'_>, host: &str) -> Option<Config> {
     })
 }
 
+/// Reads the top-level settings that all load balancers share.
+fn balancer_defaults<'a>(section: &Section<'_>, vips: &'a [IpAddr]) -> Defaults<'a> {
+    Defaults {
+        vips,
+        table_size: table_size(section).unwrap_or_default(),
+        has_nat_ports: section.has("natPorts"),
+    }
+}
+
 /// Creates a default configuration, and applies the top-level keys that can be read on their own. The instance,
 /// interface and local peer are still placeholders.
-fn with_plain_keys(section: &Section<'_>) -> Config {
+fn read_independent_keys(section: &Section<'_>) -> Config {
     let placeholder = Peer { id: String::new(), addresses: Vec::new(), port: 0, pods: Vec::new() };
     let mut config = Config::new(String::new(), String::new(), placeholder);
     keys::read(section, &mut config);
@@ -157,17 +166,17 @@ fn add_vip_interfaces(uplinks: &mut Vec<String>, parsed_election: &quorum::Parse
     }
 }
 
-/// Adds a notice if there are VIPs and load balancers, but none of those has `bindToVip` or `listen`.
-fn report_if_none_on_vip(
+/// Adds a notice if there are VIPs and load balancers, but no load balancer has `bindToVip` or `listen`.
+fn report_if_no_balancer_on_vip(
     section: &Section<'_>,
     config: &Config,
     vips: &[IpAddr],
     load_balancers: &[LoadBalancer],
 ) {
-    let has_open_port = load_balancers
+    let has_explicit_binding = load_balancers
         .iter()
         .any(|lb| lb.bind_to_vip || !config.options_of(&lb.name).listen.is_empty());
-    if !vips.is_empty() && !load_balancers.is_empty() && !has_open_port {
+    if !vips.is_empty() && !load_balancers.is_empty() && !has_explicit_binding {
         section.diagnostics.notice(
             "loadBalancers",
             "none is bound to the VIP: unlike in Go kube-vip, `bindToVip: false` covers only the \
@@ -176,23 +185,24 @@ fn report_if_none_on_vip(
     }
 }
 
-/// The VIPs: `vip`, else `address` where that is an IP address. Also returns the subnets that `vip` names.
+/// Parses the VIPs, which are listed under `vip`, or else given by the key `address`. Returns the valid ones, and
+/// the subnets of those that are written with a prefix length.
 fn read_vips(section: &Section<'_>) -> (Vec<IpAddr>, Vec<IpNet>) {
-    let mut words = section.string_list("vip");
-    let subnets = strip_prefix_lengths(&mut words);
+    let mut vip_words = section.string_list("vip");
+    let subnets = strip_prefix_lengths(&mut vip_words);
+    let address_text = section.text("address");
 
-    let address_key = section.text("address");
-    let mut found: Vec<Located<IpAddr>> =
-        words.iter().filter_map(|word| address(word, section.diagnostics)).collect();
-    if let Some(text) = address_key {
-        found.extend(vip_from_address_key(section, &text, &words));
+    let mut candidates: Vec<Located<IpAddr>> =
+        vip_words.iter().filter_map(|word| address(word, section.diagnostics)).collect();
+    if let Some(text) = address_text {
+        candidates.extend(vip_from_address_key(section, &text, &vip_words));
     }
 
-    (valid_vips(section, found), subnets)
+    (valid_vips(section, candidates), subnets)
 }
 
-/// Reduces each CIDR in `words` to its address, and returns those that are larger than one address. `/0` stays, and is
-/// later refused as an address.
+/// Replaces each CIDR in `words` with its bare address, and returns those CIDRs that cover more than one address. A
+/// word with `/0` is left unchanged, so that it is later refused as an invalid address.
 fn strip_prefix_lengths(words: &mut [Located<String>]) -> Vec<IpNet> {
     let mut subnets = Vec::new();
     for word in words {
@@ -208,8 +218,8 @@ fn strip_prefix_lengths(words: &mut [Located<String>]) -> Vec<IpNet> {
     subnets
 }
 
-/// Parses the key `address` as a VIP. It is used only if the key `vip`, whose entries are `vip_words`, is empty, and is
-/// otherwise ignored with a notice.
+/// Parses `text`, the value of the key `address`, as a VIP, and reports a DNS name as an error. If the key `vip` has
+/// entries (`vip_words`), `address` is ignored instead, with a notice unless it repeats one of them.
 fn vip_from_address_key(
     section: &Section<'_>,
     text: &Located<String>,
@@ -239,10 +249,11 @@ fn vip_from_address_key(
     address(text, section.diagnostics)
 }
 
-/// Reports and omits duplicates, and addresses that cannot be VIPs.
-fn valid_vips(section: &Section<'_>, found: Vec<Located<IpAddr>>) -> Vec<IpAddr> {
+/// Returns the `candidates` that can be VIPs, and reports the others and duplicates. Also reports if there are too
+/// many.
+fn valid_vips(section: &Section<'_>, candidates: Vec<Located<IpAddr>>) -> Vec<IpAddr> {
     let mut vips = Vec::new();
-    for vip in found {
+    for vip in candidates {
         if let Some(message) = rules::vip(vip.value) {
             section.diagnostics.problem(vip.line, &vip.path, message);
         } else if vips.contains(&vip.value) {
@@ -261,22 +272,23 @@ fn valid_vips(section: &Section<'_>, found: Vec<Located<IpAddr>>) -> Vec<IpAddr>
 
 /// Reports a missing `vip` if a load balancer is bound to the VIP, or if there is no load balancer either.
 fn require_vip_or_balancer(section: &Section<'_>, vips: &[IpAddr], balancers: &Balancers) {
-    // An invalid VIP has already been reported.
-    if !vips.is_empty() || !section.is_blank("vip") || !section.is_blank("address") {
+    // A VIP that is set but invalid has already been reported.
+    let is_vip_set = !vips.is_empty() || !section.is_blank("vip") || !section.is_blank("address");
+    if is_vip_set {
         return;
     }
 
-    match balancers.on_vip() {
+    match balancers.first_bound_to_vip() {
         Some(name) => {
             let message = format!(
                 "missing, but load balancer {} has `bindToVip: true`; set the VIP, \
                  or `bindToVip: false` to balance a port of the hosts' own addresses",
                 quote(name)
             );
-            section.missing("vip", &message);
+            section.report_missing("vip", &message);
         }
         None if section.is_blank("loadBalancers") => {
-            section.missing("vip", "missing, and there are no loadBalancers; set the VIP");
+            section.report_missing("vip", "missing, and there are no loadBalancers; set the VIP");
         }
         None => {}
     }
@@ -285,8 +297,8 @@ fn require_vip_or_balancer(section: &Section<'_>, vips: &[IpAddr], balancers: &B
 /// Parses `instance`, the name that separates agents on one host. Returns `None` after reporting an invalid one.
 fn read_instance(section: &Section<'_>) -> Option<String> {
     let Some(name) = section.text("instance") else { return Some("default".into()) };
-    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    if name.value.len() <= 32 && name.value.chars().all(allowed) {
+    let has_valid_characters = name.value.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
+    if name.value.len() <= 32 && has_valid_characters {
         return Some(name.value);
     }
 

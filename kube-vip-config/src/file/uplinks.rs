@@ -8,17 +8,25 @@ use crate::text::quote;
 const BY_KIND: &str = "auto";
 const MAX_PATTERN_LEN: usize = 64;
 
-/// Parses `interface` and `uplinks`. Returns the first name as the primary interface, and the others as additional
-/// interfaces on which traffic arrives. Returns `None` after reporting a missing, invalid or repeated name.
-pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
-    let first = section.string_list("interface");
-    if first.is_empty() {
+/// The network interfaces that the file names.
+#[derive(Default)]
+pub(super) struct Interfaces {
+    pub(super) primary: String,
+    /// The additional interfaces on which traffic arrives.
+    pub(super) uplinks: Vec<String>,
+}
+
+/// Parses `interface` and `uplinks` as one list, whose first name is the primary interface. Returns `None` after
+/// reporting a missing, invalid or repeated name.
+pub(super) fn read(section: &Section<'_>) -> Option<Interfaces> {
+    let interface_words = section.string_list("interface");
+    if interface_words.is_empty() {
         let remedy = "set the network interface for the VIP, e.g. eth0";
-        section.missing("interface", &format!("missing; {remedy}"));
+        section.report_missing("interface", &format!("missing; {remedy}"));
         return None;
     }
 
-    let words = [first, section.string_list("uplinks")].concat();
+    let words = [interface_words, section.string_list("uplinks")].concat();
     let mut names: Vec<String> = Vec::new();
     for word in &words {
         if let Some(message) = interface_name_error(&word.value) {
@@ -36,11 +44,12 @@ pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
         return None;
     }
     let primary = names.remove(0);
-    Some((primary, names))
+    Some(Interfaces { primary, uplinks: names })
 }
 
+/// The error message for a name that no Linux interface can have.
 fn interface_name_error(name: &str) -> Option<String> {
-    // Alternative names may fill `ALTIFNAMSIZ` (include/uapi/linux/if.h), less the NUL.
+    // An interface's alternative name may be as long as `ALTIFNAMSIZ` (include/uapi/linux/if.h), less the final NUL.
     if name.len() > 127 {
         let length = name.len();
         return Some(format!(
@@ -86,16 +95,17 @@ pub(super) fn reply_devices(section: &Section<'_>) -> ReplyDevices {
     devices
 }
 
+/// Parses `xdpMode`. An unknown value is reported, and gives the default.
 pub(super) fn xdp_mode(section: &Section<'_>) -> XdpMode {
     let Some(text) = section.text("xdpMode") else { return XdpMode::default() };
-    if let Some((_, mode)) =
-        XdpMode::ALL.iter().find(|(name, _)| name.eq_ignore_ascii_case(&text.value))
-    {
-        return *mode;
+    for (name, mode) in XdpMode::ALL {
+        if name.eq_ignore_ascii_case(&text.value) {
+            return mode;
+        }
     }
 
     let names = XdpMode::ALL.map(|(name, _)| name).join(", ");
-    section
-        .problem("xdpMode", format!("{} is invalid: expected one of {names}", quote(&text.value)));
+    let message = format!("{} is invalid: expected one of {names}", quote(&text.value));
+    section.problem("xdpMode", message);
     XdpMode::default()
 }

@@ -18,6 +18,11 @@ use crate::text::yaml::{Node, Value};
 /// Bounds what address ranges and shared backend sections can expand to.
 const MAX_ENTRIES: usize = 100_000;
 
+const KERNEL_FIREWALL_NOTE: &str = "\
+    the kernel balances ahead of the host's firewall (limit clients with `sourceRanges`), and a backend \
+    on a kube-vip host sees the client's address, which that host's firewall must admit to the backend's \
+    port; `forwardingMethod: proxy` avoids both";
+
 #[derive(Clone)]
 pub(super) struct Draft<'a> {
     flags: &'a Overrides,
@@ -27,12 +32,25 @@ pub(super) struct Draft<'a> {
     pub(super) groups: Vec<Node>,
     pub(super) routes: Vec<Node>,
     pub(super) balancers: Vec<Balancer<'a>>,
-    /// This host's address, and the other hosts'.
-    pub(super) hosts: Option<(IpAddr, Vec<IpAddr>)>,
+    pub(super) hosts: Option<Hosts>,
     pub(super) has_commands: bool,
     pub(super) vips: BTreeSet<IpAddr>,
     vip_nodes: Vec<Node>,
     entries: usize,
+}
+
+/// The addresses of this host and of the other hosts.
+#[derive(Clone)]
+pub(super) struct Hosts {
+    pub(super) local: IpAddr,
+    pub(super) remote: Vec<IpAddr>,
+}
+
+impl Hosts {
+    fn add_peer_keys(&self, map: Map) -> Map {
+        let remote_peers = self.remote.iter().map(|address| peer(*address).into_node());
+        map.nested("localPeer", Some(peer(self.local))).list("remotePeers", remote_peers)
+    }
 }
 
 impl<'a> Draft<'a> {
@@ -59,7 +77,7 @@ impl<'a> Draft<'a> {
 
     /// Whether the command line's flags set the top-level configuration key `key`.
     pub(super) fn has_flag(&self, key: &str) -> bool {
-        let mut root = Map::default().node();
+        let mut root = Map::default().into_node();
         self.flags.apply_to(&mut root);
         matches!(root.value, Value::Map(entries) if entries.iter().any(|entry| entry.is(key)))
     }
@@ -84,8 +102,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Counts the work of converting a section's servers toward the limit on the size of an import. Each server scans all
-    /// statements of the section for its settings, so a huge section would take quadratic time.
+    /// Counts the work of converting a section's servers toward the limit on the size of an import. Each server scans
+    /// all statements of the section for its settings, so a huge section would take quadratic time.
     pub(super) fn count_lookups_toward_limit(
         &mut self,
         section: &Statement,
@@ -128,49 +146,52 @@ impl<'a> Draft<'a> {
     pub(super) fn is_local(&self, address: IpAddr) -> bool {
         address.is_loopback()
             || self.environment.is_local(address)
-            || self.hosts.as_ref().is_some_and(|(local, _)| *local == address)
+            || self.hosts.as_ref().is_some_and(|hosts| hosts.local == address)
     }
 
-    /// Builds the file's YAML tree, with the flags applied; `None` if it would be empty.
+    /// Whether the kernel, rather than the TCP proxy, serves any of the load balancers.
+    pub(super) fn uses_kernel(&self) -> bool {
+        self.balancers.iter().any(|balancer| !balancer.is_proxied())
+    }
+
+    /// Builds the generated file's YAML tree, with the command line's flags applied, and adds the warnings about the
+    /// file as a whole to `messages`. Returns `None` if there is neither a VIP nor a load balancer.
     pub(super) fn finish(mut self, messages: &mut Messages) -> Option<Node> {
         if !self.has_vips() && self.balancers.is_empty() {
             return None;
         }
 
         let interface = self.take_interface(messages);
-        let uses_kernel = self.balancers.iter().any(|balancer| !balancer.is_proxied());
+        let uses_kernel = self.uses_kernel();
         if uses_kernel {
-            messages.report_difference(
-                "the kernel balances ahead of the host's firewall (limit clients with `sourceRanges`), and a backend \
-                 on a kube-vip host sees the client's address, which that host's firewall must admit to the backend's \
-                 port; `forwardingMethod: proxy` avoids both",
-            );
+            messages.report_difference(KERNEL_FIREWALL_NOTE);
         }
 
-        // Only the kernel's balancer needs to know the peers.
-        let hosts = if uses_kernel { self.hosts.take() } else { None };
-        let (local, remote) = hosts.unzip();
-        let remote_peers =
-            remote.unwrap_or_default().into_iter().map(|address| peer(address).node());
+        let uses_vrrp = !self.groups.is_empty();
+        let mut map = Map::default()
+            .text("interface", Some(interface.as_deref().unwrap_or("eth0")))
+            .true_if("singleNode", !uses_vrrp && !self.has_flag("remotePeers"));
 
-        let mut root = Map::default()
-            .text("interface", interface.as_deref().or(Some("eth0")))
-            .switch("singleNode", self.groups.is_empty() && !self.has_flag("remotePeers"))
-            .nested("localPeer", local.map(peer))
-            .list("remotePeers", remote_peers)
+        // Only the kernel's balancer needs to know the peers.
+        if uses_kernel && let Some(hosts) = &self.hosts {
+            map = hosts.add_peer_keys(map);
+        }
+
+        let mut root = map
             .list("vip", self.vip_nodes)
             .list("routes", self.routes)
-            .text("election", (!self.groups.is_empty()).then_some("vrrp"))
-            .switch("privilegedCommands", self.has_commands)
+            .text("election", uses_vrrp.then_some("vrrp"))
+            .true_if("privilegedCommands", self.has_commands)
             .list("vrrp", self.groups)
             .text("natPorts", uses_kernel.then_some("auto"))
-            .list("loadBalancers", self.balancers.into_iter().map(Balancer::node))
-            .node();
+            .list("loadBalancers", self.balancers.into_iter().map(Balancer::into_node))
+            .into_node();
         self.flags.apply_to(&mut root);
         Some(root)
     }
 
-    /// The interface that the files name, or else that of the default route. Reports if the flags name none either.
+    /// Takes the interface that the imported files name, or else returns that of the default route. Warns if there is
+    /// neither and the command line's flags name none.
     fn take_interface(&mut self, messages: &mut Messages) -> Option<String> {
         let interface = self.interface.take().or_else(|| self.environment.interface());
         if interface.is_none() && !self.has_flag("interface") {

@@ -15,13 +15,14 @@ pub(super) struct Map {
 }
 
 impl Map {
-    pub(super) fn of(statement: &Statement) -> Self {
+    /// Starts an empty map, whose errors are reported at `statement`.
+    pub(super) fn for_statement(statement: &Statement) -> Self {
         Self { line: statement.id, entries: Vec::new() }
     }
 
     /// The start of a health check of this type.
-    pub(super) fn check(statement: &Statement, kind: &str) -> Self {
-        Self::of(statement).text("type", Some(kind))
+    pub(super) fn health_check(statement: &Statement, kind: &str) -> Self {
+        Self::for_statement(statement).text("type", Some(kind))
     }
 
     /// Appends the entry `key: value`, unless the value is `None`.
@@ -41,17 +42,19 @@ impl Map {
         self.with(key, value.map(|value| Value::Int(value.into())))
     }
 
-    pub(super) fn flag(self, key: &str, value: Option<bool>) -> Self {
+    pub(super) fn boolean(self, key: &str, value: Option<bool>) -> Self {
         self.with(key, value.map(Value::Bool))
     }
 
     /// Appends a duration in whole seconds, or else in milliseconds, unless it is `None`.
     pub(super) fn duration(self, key: &str, value: Option<Duration>) -> Self {
-        let text = value.map(|duration| match duration.subsec_millis() {
-            0 => format!("{}s", duration.as_secs()),
-            _ => format!("{}ms", duration.as_millis()),
-        });
-        self.text(key, text)
+        let Some(duration) = value else { return self };
+        let text = if duration.subsec_millis() == 0 {
+            format!("{}s", duration.as_secs())
+        } else {
+            format!("{}ms", duration.as_millis())
+        };
+        self.text(key, Some(text))
     }
 
     pub(super) fn list(self, key: &str, items: impl IntoIterator<Item = Node>) -> Self {
@@ -70,14 +73,14 @@ impl Map {
         self.list(key, items.iter().map(|item| Node { line, value: Value::Text(item.to_string()) }))
     }
 
-    /// A key that is true or absent.
-    pub(super) fn switch(self, key: &str, is_on: bool) -> Self {
-        self.flag(key, is_on.then_some(true))
+    /// Appends `key: true` if `is_on`, and otherwise nothing.
+    pub(super) fn true_if(self, key: &str, is_on: bool) -> Self {
+        self.boolean(key, is_on.then_some(true))
     }
 
-    /// A key that is false or absent, for a setting that is on by default.
+    /// Appends `key: false` if `is_off`, and otherwise nothing. This is for a setting that is on by default.
     pub(super) fn false_if(self, key: &str, is_off: bool) -> Self {
-        self.flag(key, is_off.then_some(false))
+        self.boolean(key, is_off.then_some(false))
     }
 
     pub(super) fn nested(self, key: &str, map: Option<Self>) -> Self {
@@ -91,11 +94,11 @@ impl Map {
     /// The content, for comparing maps from different statements.
     pub(super) fn rendered(&self) -> String {
         let mut text = String::new();
-        render::keys(&mut text, &self.entries, 0);
+        render::write_map(&mut text, &self.entries, 0);
         text
     }
 
-    pub(super) fn node(self) -> Node {
+    pub(super) fn into_node(self) -> Node {
         Node { line: self.line, value: Value::Map(self.entries) }
     }
 }

@@ -131,28 +131,33 @@ pub fn convert_with(
     let mut messages = Messages::default();
     let files = Files::parse(paths, environment, &mut messages)?;
 
-    // HAProxy's ports depend on keepalived's VIPs, and keepalived's scripts on whether HAProxy is replaced.
+    // keepalived's file is converted in two steps. Its VIPs come first, because HAProxy's ports may be on them. Its
+    // scripts come last, because they depend on whether kube-vip replaces HAProxy.
     let mut draft = Draft::new(flags, environment, options);
     let instances = keepalived::Instances::read(&files.keepalived, &mut draft)?;
-    let outcome = haproxy::convert(&files.haproxy, &mut draft)?;
-    if options.prefers_kernel && draft.balancers.iter().any(|balancer| !balancer.is_proxied()) {
+    let haproxy_outcome = haproxy::convert(&files.haproxy, &mut draft)?;
+    if options.prefers_kernel && draft.uses_kernel() {
         messages.report_difference(haproxy::KERNEL_TRADE_OFF);
     }
-    instances.convert(&outcome, &mut draft)?;
+    instances.convert(&haproxy_outcome, &mut draft)?;
 
-    let keep_reason = if let HaproxyOutcome::Kept(reason) = outcome { Some(reason) } else { None };
-    files.report_keepalived(&mut messages);
-    match &keep_reason {
+    // If HAProxy must keep running, nothing of its file is imported, so only the VIPs are left for kube-vip.
+    let keep_haproxy_reason = match haproxy_outcome {
+        HaproxyOutcome::Kept(reason) => Some(reason),
+        HaproxyOutcome::Unknown | HaproxyOutcome::Replaced(_) => None,
+    };
+    files.add_keepalived_messages(&mut messages);
+    match &keep_haproxy_reason {
         Some(reason) => ensure!(
             draft.has_vips(),
             "nothing to import: {reason}, so keep HAProxy; for a VIP in front of it, add keepalived's file or --vip"
         ),
-        None => files.report_haproxy(&mut messages),
+        None => files.add_haproxy_messages(&mut messages),
     }
 
     let root = draft.finish(&mut messages).ok_or_else(|| nothing_to_import(&messages))?;
     let config = files.validate(&root, flags)?;
-    Ok(conversion(&root, &config, &messages, keep_reason))
+    Ok(conversion(&root, &config, &messages, keep_haproxy_reason))
 }
 
 /// The top-level statements of all files, by dialect.
@@ -163,7 +168,8 @@ struct Files {
 }
 
 impl Files {
-    /// Parses each file, and sorts its statements by whether it is a keepalived or an HAProxy file.
+    /// Parses each file, and collects its statements by whether it is a keepalived or an HAProxy file. An empty file
+    /// only gets a message.
     fn parse(
         paths: &[PathBuf],
         environment: &dyn Environment,
@@ -184,48 +190,55 @@ impl Files {
         Ok(files)
     }
 
-    fn report_keepalived(&self, messages: &mut Messages) {
+    fn add_keepalived_messages(&self, messages: &mut Messages) {
         for statement in &self.keepalived {
             statement.report(keepalived::effect, messages);
         }
     }
 
-    fn report_haproxy(&self, messages: &mut Messages) {
+    fn add_haproxy_messages(&self, messages: &mut Messages) {
         for statement in &self.haproxy {
             statement.report(haproxy::effect, messages);
         }
     }
 
-    /// Validates the generated configuration like any file, and reports an error at the imported statement that caused
-    /// it. For that, the generated tree has statement ids in place of line numbers.
+    /// Validates the generated YAML tree `root` like any configuration file. An error names the imported statement that
+    /// caused its first problem, if that is known.
     fn validate(&self, root: &Node, flags: &Overrides) -> Result<Config> {
-        top_level::read_tree(root, "", "localhost", flags).map_err(|error| {
-            let id = error.problems().first().and_then(|problem| problem.line);
-            let mut statements = self.keepalived.iter().chain(&self.haproxy);
-            match statements.find_map(|statement| statement.find(id?)) {
-                Some(statement) => statement.error(error),
-                None => error.into(),
-            }
-        })
+        let error = match top_level::read_tree(root, "", "localhost", flags) {
+            Ok(config) => return Ok(config),
+            Err(error) => error,
+        };
+
+        // The generated tree has statement ids in place of line numbers.
+        let statement_id = error.problems().first().and_then(|problem| problem.line);
+        match statement_id.and_then(|id| self.find_statement(id)) {
+            Some(statement) => Err(statement.error(error)),
+            None => Err(error.into()),
+        }
+    }
+
+    fn find_statement(&self, id: u64) -> Option<&Statement> {
+        self.keepalived.iter().chain(&self.haproxy).find_map(|statement| statement.find(id))
     }
 }
 
-/// Assembles the result of an import: the YAML text, and the messages by severity. `keep_reason` says why HAProxy must
-/// keep running, if it must.
+/// Assembles the result of an import: the YAML text of the tree `root`, and the messages by severity. `config` is the
+/// parsed form of `root`. `keep_haproxy_reason` says why HAProxy must keep running, if it must.
 fn conversion(
     root: &Node,
     config: &Config,
     messages: &Messages,
-    keep_reason: Option<String>,
+    keep_haproxy_reason: Option<String>,
 ) -> Conversion {
-    let breaking = messages.lines(Level::Breaking);
-    let different = messages.lines(Level::Different);
-    let head = if keep_reason.is_some() {
+    let breaking = messages.formatted(Level::Breaking);
+    let different = messages.formatted(Level::Different);
+    let head = if keep_haproxy_reason.is_some() {
         "# HAProxy must keep running: this file only replaces keepalived.\n"
     } else {
         ""
     };
-    let keeps_haproxy = keep_reason
+    let keeps_haproxy = keep_haproxy_reason
         .map(|reason| format!("keep HAProxy, and disable only keepalived: {}", printable(&reason)));
     let yaml = head.to_owned() + &render::file(root, config) + &messages.appendix();
     Conversion { yaml, breaking, different, no_effect: messages.summary(), keeps_haproxy }
@@ -235,7 +248,7 @@ fn conversion(
 fn nothing_to_import(messages: &Messages) -> Error {
     let cause = [Level::Breaking, Level::Different]
         .into_iter()
-        .flat_map(|level| messages.lines(level))
+        .flat_map(|level| messages.formatted(level))
         .next();
     let cause = cause.as_deref().unwrap_or("found no vrrp_instance, virtual_server or frontend");
     anyhow!("nothing to import: {cause}")

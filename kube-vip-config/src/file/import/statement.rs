@@ -30,16 +30,26 @@ pub(super) struct Statement {
     /// The indices of the imported words.
     pub(super) imported_words: RefCell<BTreeSet<usize>>,
     pub(super) notes: RefCell<BTreeSet<(Level, String)>>,
-    /// Its words are not what the other program would read, for this reason.
+    /// Why `words` differ from what keepalived or HAProxy would read, if they do.
     pub(super) caveat: Option<&'static str>,
-    /// A note covers the whole block.
-    pub(super) skipped: Cell<bool>,
+    /// The statement is left out with its whole block, so its words and children are not reported one by one.
+    pub(super) is_omitted: Cell<bool>,
 }
 
 impl Statement {
     /// A word, without marking it as imported; empty if there is none.
     pub(super) fn peek(&self, index: usize) -> &str {
         self.words.get(index).map_or("", String::as_str)
+    }
+
+    /// The first word, without marking it as imported.
+    pub(super) fn keyword(&self) -> &str {
+        self.peek(KEYWORD_INDEX)
+    }
+
+    /// The name in a header `KEYWORD NAME` of a section or block, without marking it as imported.
+    pub(super) fn name(&self) -> &str {
+        self.peek(KEYWORD_INDEX + 1)
     }
 
     /// Returns the word at `index`, or an error if there is none. Marks it and the statement's keyword as imported, so
@@ -49,7 +59,8 @@ impl Statement {
         self.words.get(index).map(String::as_str).ok_or_else(|| self.error("missing value"))
     }
 
-    pub(super) fn parse<T: FromStr>(&self, index: usize) -> Result<T> {
+    /// Parses the word at `index`, and marks it as imported.
+    pub(super) fn parse_word<T: FromStr>(&self, index: usize) -> Result<T> {
         let word = self.take_word(index)?;
         word.parse().map_err(|_| self.error(format!("invalid value {}", quote(word))))
     }
@@ -69,8 +80,8 @@ impl Statement {
     }
 
     /// Marks the option `name` and its value as imported, although they have no counterpart.
-    pub(super) fn ignore_argument(&self, first: usize, name: &str) -> Result<()> {
-        self.argument::<String>(first, name)?;
+    pub(super) fn ignore_option_with_value(&self, first: usize, name: &str) -> Result<()> {
+        self.take_option_value::<String>(first, name)?;
         Ok(())
     }
 
@@ -88,8 +99,12 @@ impl Statement {
     }
 
     /// Parses the value of the option `name`, and marks both as imported.
-    pub(super) fn argument<T: FromStr>(&self, first: usize, name: &str) -> Result<Option<T>> {
-        self.take_option(first, name).map(|index| self.parse(index)).transpose()
+    pub(super) fn take_option_value<T: FromStr>(
+        &self,
+        first: usize,
+        name: &str,
+    ) -> Result<Option<T>> {
+        self.take_option(first, name).map(|index| self.parse_word(index)).transpose()
     }
 
     /// Marks all words as imported, so that none is reported as unknown.
@@ -106,17 +121,18 @@ impl Statement {
         matches
     }
 
-    pub(super) fn all<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a Self> {
+    /// The children that start with `keyword`. Iterating marks that keyword as imported in each.
+    pub(super) fn take_children<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a Self> {
         self.children.iter().filter(move |child| child.take_keyword(keyword))
     }
 
-    /// The statements in all child blocks with this keyword.
-    pub(super) fn entries<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a Self> {
-        self.all(keyword).flat_map(|block| &block.children)
+    /// The statements in all child blocks with this keyword. Iterating marks the keyword of those blocks as imported.
+    pub(super) fn take_entries<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a Self> {
+        self.take_children(keyword).flat_map(|block| &block.children)
     }
 
-    /// Returns the last child with one of the `|`-separated keywords, and marks its keyword as imported. Earlier matches
-    /// are overridden by it, and so are marked as having no effect.
+    /// Returns the last child with one of the `|`-separated keywords, and marks its keyword as imported. Earlier
+    /// matches are overridden by it, and so are marked as having no effect.
     pub(super) fn take_child(&self, keywords: &str) -> Option<&Self> {
         let mut last_match: Option<&Self> = None;
         for child in &self.children {
@@ -137,11 +153,11 @@ impl Statement {
 
     /// Parses the value of the last child `KEYWORD VALUE` that has one of the `|`-separated keywords, and marks it as
     /// imported. Returns `None` if there is no such child.
-    pub(super) fn value<T: FromStr>(&self, keywords: &str) -> Result<Option<T>> {
+    pub(super) fn take_value<T: FromStr>(&self, keywords: &str) -> Result<Option<T>> {
         let Some(child) = self.take_child(keywords) else { return Ok(None) };
         // keepalived ignores further words, and people put remarks there.
         child.mark_imported();
-        child.parse(1).map(Some)
+        child.parse_word(1).map(Some)
     }
 
     /// Records how the imported form differs.
@@ -153,18 +169,19 @@ impl Statement {
         self.notes.borrow_mut().insert((Level::Breaking, text.to_string()));
     }
 
-    /// Omits the statement with its block.
+    /// Leaves out the statement with its block. `reason` replaces the statement's earlier notes for the user.
     pub(super) fn omit(&self, level: Level, reason: impl Display) {
-        self.skipped.set(true);
+        self.is_omitted.set(true);
         self.notes.replace([(level, reason.to_string())].into());
     }
 
+    /// Leaves out the statement with its block, as one whose omission has no effect.
     pub(super) fn ignore(&self) {
         self.omit(Level::NoEffect, "");
     }
 
     pub(super) fn error(&self, text: impl Display) -> Error {
-        anyhow!("{}, line {}: {}: {text}", self.file, self.line, shorten(self.peek(0)))
+        anyhow!("{}, line {}: {}: {text}", self.file, self.line, shorten(self.keyword()))
     }
 
     /// Estimates the cost of converting this statement and its children, for the limit on the size of an import. The
@@ -193,27 +210,27 @@ impl Statement {
         }
     }
 
-    /// Adds the user's messages for this statement and its children to `out`: the notes from its conversion, and
-    /// whatever was not imported.
+    /// Adds the user's messages for this statement to `out`: the notes from its conversion, and whatever was not
+    /// imported. Does the same for its children, unless the whole statement was left out.
     ///
-    /// For a directive that was left out without a note, `effect` gives the severity and the text.
-    pub(super) fn report(&self, effect: fn(&Self) -> Effect, out: &mut Messages) {
+    /// For a statement that was left out without a note, `effect_of_omitting` gives the severity and the text.
+    pub(super) fn report(&self, effect_of_omitting: fn(&Self) -> Effect, out: &mut Messages) {
         let mut notes = self.notes.borrow().clone();
-        let is_omitted = self.skipped.get() || self.imported_words.borrow().is_empty();
-        if !is_omitted {
-            self.add_unread_notes(&mut notes);
-        } else if notes.is_empty() {
-            let (level, text) =
-                effect(self).unwrap_or((Level::Breaking, "unknown here, and was not imported"));
-            notes.insert((level, text.to_owned()));
+        let is_left_out = self.is_omitted.get() || self.imported_words.borrow().is_empty();
+        if is_left_out {
+            if notes.is_empty() {
+                let unknown = (Level::Breaking, "unknown here, and was not imported");
+                let (level, text) = effect_of_omitting(self).unwrap_or(unknown);
+                notes.insert((level, text.to_owned()));
+            }
+            self.add_messages(notes, out);
+            return;
         }
 
+        self.add_unread_notes(&mut notes);
         self.add_messages(notes, out);
-
-        if !is_omitted {
-            for child in &self.children {
-                child.report(effect, out);
-            }
+        for child in &self.children {
+            child.report(effect_of_omitting, out);
         }
     }
 
@@ -235,10 +252,11 @@ impl Statement {
     /// Adds each note to `out` as a message that starts with the statement's keyword. If leaving out the statement has
     /// no effect, the message is the keyword alone.
     fn add_messages(&self, notes: BTreeSet<(Level, String)>, out: &mut Messages) {
+        // HAProxy's `option` says little without the word that follows it.
         let keyword = if self.is("option") {
             shorten(&format!("option {}", self.peek(1)))
         } else {
-            shorten(self.peek(0))
+            shorten(self.keyword())
         };
         for (level, note) in notes {
             let text = if level == Level::NoEffect {
@@ -246,7 +264,7 @@ impl Statement {
             } else {
                 format!("{keyword}: {note}")
             };
-            out.add(level, (&self.file, self.line), text);
+            out.add(level, &self.file, self.line, text);
         }
     }
 }

@@ -1,11 +1,12 @@
 //! Parses keepalived and HAProxy files into statements.
 
+use std::fmt::Display;
 use std::iter::Peekable;
 use std::path::Path;
 use std::rc::Rc;
 use std::str::Chars;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Error, Result, anyhow, ensure};
 
 use super::messages::Level;
 use super::statement::Statement;
@@ -51,6 +52,31 @@ impl Dialect {
             Self::Keepalived
         }
     }
+
+    /// Whether a word opens or closes a block. Only keepalived has such braces.
+    fn is_brace(self, word: &str) -> bool {
+        self == Self::Keepalived && (word == "{" || word == "}")
+    }
+}
+
+/// A file that is being parsed.
+struct SourceFile<'a> {
+    path: &'a Path,
+    /// The path as messages show it.
+    name: Rc<str>,
+    dialect: Dialect,
+    /// The number of includes that led to this file.
+    include_depth: usize,
+}
+
+impl<'a> SourceFile<'a> {
+    fn new(path: &'a Path, dialect: Dialect, include_depth: usize) -> Self {
+        Self { path, name: path.display().to_string().into(), dialect, include_depth }
+    }
+
+    fn error(&self, line: usize, cause: impl Display) -> Error {
+        anyhow!("{}, line {line}: {cause}", self.name)
+    }
 }
 
 pub(super) struct Parser<'a> {
@@ -59,7 +85,7 @@ pub(super) struct Parser<'a> {
     files: usize,
     statements: u64,
     /// The open blocks, innermost last.
-    open: Vec<Statement>,
+    open_blocks: Vec<Statement>,
     top_level: Vec<Statement>,
 }
 
@@ -70,7 +96,7 @@ impl<'a> Parser<'a> {
             bytes: 0,
             files: 0,
             statements: 0,
-            open: Vec::new(),
+            open_blocks: Vec::new(),
             top_level: Vec::new(),
         }
     }
@@ -80,15 +106,17 @@ impl<'a> Parser<'a> {
     pub(super) fn parse(&mut self, path: &Path) -> Result<(Dialect, Vec<Statement>)> {
         let text = self.read(path)?;
         let dialect = Dialect::detect(&text);
-        self.parse_text(&text, path, dialect, 0)?;
+        let include_depth = 0;
+        self.parse_text(&text, &SourceFile::new(path, dialect, include_depth))?;
 
-        match self.open.last() {
+        match self.open_blocks.last() {
             Some(block) => Err(block.error("missing }")),
             None => Ok((dialect, std::mem::take(&mut self.top_level))),
         }
     }
 
-    /// Reads a file as text with Unix line ends, and counts it against the limits.
+    /// Reads a file as text, without a byte order mark and with Unix line ends. Fails if it is binary, or if all files
+    /// together exceed the import's limits.
     fn read(&mut self, path: &Path) -> Result<String> {
         let shown = path.display();
         let bytes =
@@ -102,49 +130,50 @@ impl<'a> Parser<'a> {
             MAX_BYTES >> 20
         );
 
-        // Both programs accept any bytes in comments. Elsewhere they are rejected later.
+        // keepalived and HAProxy accept invalid UTF-8 in comments, so it is replaced here. Outside of comments, the
+        // replacement character is rejected when its line is split.
         let text = encoding::decode(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes));
         ensure!(!text.contains('\0'), "{shown}: not a text file; save it as UTF-8");
         Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
     }
 
-    /// Adds a file's statements to the open block. `depth` counts the includes that led to it.
-    fn parse_text(
-        &mut self,
-        text: &str,
-        path: &Path,
-        dialect: Dialect,
-        depth: usize,
-    ) -> Result<()> {
-        let file: Rc<str> = path.display().to_string().into();
-        for (text, line) in text.lines().zip(1..) {
-            let error = |text: &str| anyhow!("{file}, line {line}: {text}");
-            let Line { words, caveat } = split(text, dialect).map_err(error)?;
-            let is_brace =
-                |word: &String| dialect == Dialect::Keepalived && (word == "{" || word == "}");
+    /// Adds the statements in a file's `text` to the open block.
+    fn parse_text(&mut self, text: &str, file: &SourceFile<'_>) -> Result<()> {
+        for (line_text, line) in text.lines().zip(1..) {
+            self.parse_line(line_text, line, file)?;
+        }
+        Ok(())
+    }
 
-            // A line of keepalived may hold several statements, each ended by a brace.
-            for part in words.split_inclusive(is_brace) {
-                let mut words = part.to_vec();
-                let brace = words.pop_if(|word| is_brace(word));
-                if !words.is_empty() {
-                    let id = self.next_id().map_err(|cause| error(&cause.to_string()))?;
-                    let statement = Statement {
-                        id,
-                        file: Rc::clone(&file),
-                        line,
-                        words,
-                        caveat,
-                        ..Statement::default()
-                    };
-                    match dialect {
-                        Dialect::Keepalived => self.add_keepalived(statement, path, depth)?,
-                        Dialect::HaProxy => self.add_haproxy(statement)?,
-                    }
+    /// Parses `text`, which is line number `line` of `file`: adds its statements, and opens or closes a block at each
+    /// brace.
+    fn parse_line(&mut self, text: &str, line: usize, file: &SourceFile<'_>) -> Result<()> {
+        let dialect = file.dialect;
+        let Line { words: line_words, caveat } =
+            split(text, dialect).map_err(|cause| file.error(line, cause))?;
+
+        // A line of keepalived may hold several statements, each ended by a brace.
+        for part in line_words.split_inclusive(|word| dialect.is_brace(word)) {
+            let mut words = part.to_vec();
+            let brace = words.pop_if(|word| dialect.is_brace(word));
+
+            if !words.is_empty() {
+                let statement = Statement {
+                    id: self.next_id().map_err(|cause| file.error(line, cause))?,
+                    file: Rc::clone(&file.name),
+                    line,
+                    words,
+                    caveat,
+                    ..Statement::default()
+                };
+                match dialect {
+                    Dialect::Keepalived => self.add_keepalived(statement, file)?,
+                    Dialect::HaProxy => self.add_haproxy(statement)?,
                 }
-                if let Some(brace) = brace {
-                    self.apply_brace(&brace).map_err(error)?;
-                }
+            }
+
+            if let Some(brace) = brace {
+                self.apply_brace(&brace).map_err(|cause| file.error(line, cause))?;
             }
         }
         Ok(())
@@ -158,7 +187,7 @@ impl<'a> Parser<'a> {
     }
 
     fn current_block(&mut self) -> &mut Vec<Statement> {
-        self.open.last_mut().map_or(&mut self.top_level, |block| &mut block.children)
+        self.open_blocks.last_mut().map_or(&mut self.top_level, |block| &mut block.children)
     }
 
     /// Handles a brace in a keepalived file: `{` opens the preceding statement as a block, and `}` closes the innermost
@@ -166,17 +195,22 @@ impl<'a> Parser<'a> {
     fn apply_brace(&mut self, brace: &str) -> Result<(), &'static str> {
         if brace == "{" {
             let block = self.current_block().pop().ok_or("unexpected {")?;
-            self.open.push(block);
+            self.open_blocks.push(block);
         } else {
-            let block = self.open.pop().ok_or("unexpected }")?;
+            let block = self.open_blocks.pop().ok_or("unexpected }")?;
             self.current_block().push(block);
         }
-        if self.open.len() > MAX_NESTING { Err("blocks are nested too deeply") } else { Ok(()) }
+        if self.open_blocks.len() > MAX_NESTING {
+            Err("blocks are nested too deeply")
+        } else {
+            Ok(())
+        }
     }
 
-    /// Adds a statement to the open block, or parses the files that it includes.
-    fn add_keepalived(&mut self, statement: Statement, path: &Path, depth: usize) -> Result<()> {
-        let is_preprocessor_line = statement.peek(0).starts_with(['@', '$', '~']);
+    /// Adds a statement of the keepalived file `file` to the open block, or parses the files that it includes. Fails on
+    /// keepalived's conditions and parameters, which cannot be imported.
+    fn add_keepalived(&mut self, statement: Statement, file: &SourceFile<'_>) -> Result<()> {
+        let is_preprocessor_line = statement.keyword().starts_with(['@', '$', '~']);
         let uses_parameter = statement.words.iter().any(|word| word.starts_with("${"));
         if is_preprocessor_line || uses_parameter {
             return Err(statement.error(
@@ -184,49 +218,53 @@ impl<'a> Parser<'a> {
             ));
         }
 
-        // The suffixes only change how strictly keepalived treats missing files.
+        // Variants such as `includer` differ from `include` only in how strictly keepalived treats missing files.
         let is_include = matches!(
-            statement.peek(0).strip_prefix("include"),
+            statement.keyword().strip_prefix("include"),
             Some("" | "r" | "m" | "w" | "b" | "a")
         );
         if is_include {
-            return self.include(statement, path, depth);
+            return self.include(statement, file);
         }
         self.current_block().push(statement);
         Ok(())
     }
 
-    /// Parses the files that match an `include` statement, relative to the including file at `path`.
-    fn include(&mut self, statement: Statement, path: &Path, depth: usize) -> Result<()> {
+    /// Parses the files that match keepalived's `include PATTERN`, where the pattern is relative to `including_file`.
+    /// If none matches, the user is warned.
+    fn include(&mut self, statement: Statement, including_file: &SourceFile<'_>) -> Result<()> {
+        let depth = including_file.include_depth;
         ensure!(
             depth < MAX_INCLUDE_DEPTH,
             statement.error(format!("more than {MAX_INCLUDE_DEPTH} levels of includes"))
         );
 
-        let files = self.environment.glob(&path.with_file_name(statement.take_word(1)?));
-        if files.is_empty() {
-            let level =
-                if statement.peek(1).contains('*') { Level::Different } else { Level::Breaking };
+        let pattern = statement.take_word(1)?;
+        let paths = self.environment.glob(&including_file.path.with_file_name(pattern));
+        if paths.is_empty() {
+            // A wildcard may rightly match nothing, but a named file should exist.
+            let level = if pattern.contains('*') { Level::Different } else { Level::Breaking };
             statement.omit(level, "no file matches");
             // The statement is kept only so that its note is reported.
             self.top_level.push(statement);
         }
 
-        for file in &files {
-            let text = self.read(file)?;
-            self.parse_text(&text, file, Dialect::Keepalived, depth + 1)?;
+        for path in &paths {
+            let text = self.read(path)?;
+            self.parse_text(&text, &SourceFile::new(path, Dialect::Keepalived, depth + 1))?;
         }
         Ok(())
     }
 
-    /// Adds a line of an HAProxy file, either as a new section or to the current one.
+    /// Adds a line of an HAProxy file, either as a new section or to the current one. Fails on HAProxy's `.if`
+    /// conditions, which cannot be imported.
     fn add_haproxy(&mut self, statement: Statement) -> Result<()> {
         ensure!(
-            statement.peek(0) != ".if",
+            statement.keyword() != ".if",
             statement.error("conditions are not supported; write them out for this host")
         );
 
-        if HAPROXY_SECTIONS.contains(&statement.peek(0)) {
+        if HAPROXY_SECTIONS.contains(&statement.keyword()) {
             self.top_level.push(statement);
         } else {
             let section =
@@ -243,12 +281,14 @@ struct Line {
     caveat: Option<&'static str>,
 }
 
-/// Splits a line into words. In both dialects a comment may begin inside a word.
+/// Splits a line into words by the quoting rules of keepalived or HAProxy, and drops its comment, which in both may
+/// begin inside a word. Fails on invalid UTF-8, a bad escape or an unclosed quote.
 fn split(line: &str, dialect: Dialect) -> Result<Line, &'static str> {
     let mut splitter = Splitter::default();
     let mut rest = line.chars().peekable();
 
     while let Some(character) = rest.next() {
+        // Decoding has put this character in place of invalid bytes.
         if character == char::REPLACEMENT_CHARACTER {
             return Err("invalid character; save the file as UTF-8");
         }
@@ -331,7 +371,7 @@ impl Splitter {
                 self.open_quote = Some(character);
             }
             '{' if next.is_none_or(char::is_whitespace) => {
-                // A brace is a word of its own, even directly after another.
+                // An opening brace is a word of its own, even directly after another word.
                 self.end_word();
                 self.push(character);
             }

@@ -55,56 +55,85 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 const HOUR: Duration = Duration::from_secs(3600);
 const MAX_GROUPS: usize = 255;
 
-/// Parses the groups, which must have each VIP exactly once. Also returns the interface of each VIP that is not on the
-/// primary one.
-pub(super) fn read(
-    top: &Section<'_>,
-    vips: &[IpAddr],
-) -> (Vec<(Group, GroupOptions)>, BTreeMap<IpAddr, String>) {
+/// The content of the key `vrrp`.
+#[derive(Default)]
+pub(super) struct ParsedGroups {
+    pub(super) groups: Vec<Group>,
+    /// In the order of `groups`.
+    pub(super) group_options: Vec<GroupOptions>,
+    /// The interface of each VIP that is not on the primary one.
+    pub(super) interfaces: BTreeMap<IpAddr, String>,
+}
+
+impl ParsedGroups {
+    /// Adds a group, and parses its optional keys from its `section`. Its VIPs are on its own interface, unless
+    /// `vipInterfaces` names another.
+    fn add(&mut self, section: &Section<'_>, group: Group) {
+        if let Some(name) = &group.interface {
+            self.interfaces.extend(group.vips.iter().map(|vip| (*vip, name.clone())));
+        }
+        self.interfaces.extend(vip_interfaces(section, &group.vips));
+
+        self.group_options.push(options(section, &group));
+        self.groups.push(group);
+    }
+}
+
+/// Parses the VRRP groups under the top-level key `vrrp`. Reports an id that is used twice on one interface, and a VIP
+/// that is not in exactly one group.
+pub(super) fn read(top: &Section<'_>, vips: &[IpAddr]) -> ParsedGroups {
     let nodes = group_nodes(top);
     if !(1..=MAX_GROUPS).contains(&nodes.len()) {
-        top.missing("vrrp", &format!("expected 1 to {MAX_GROUPS} groups, e.g. `vrrp: {{id: 51}}`"));
-        return Default::default();
+        let message = format!("expected 1 to {MAX_GROUPS} groups, e.g. `vrrp: {{id: 51}}`");
+        top.report_missing("vrrp", &message);
+        return ParsedGroups::default();
     }
 
-    let primary = top.string_list("interface").into_iter().next().map(|name| name.value);
-    let mut groups = Vec::new();
-    let mut interfaces = BTreeMap::new();
-    let mut unassigned = BTreeSet::from_iter(vips);
-    let mut ids = BTreeSet::new();
+    let primary_interface = top.string_list("interface").into_iter().next().map(|name| name.value);
+    let mut parsed = ParsedGroups::default();
+    let mut unassigned_vips = BTreeSet::from_iter(vips);
+    let mut used_ids = BTreeSet::new();
     for (node, path) in nodes {
         let Some(section) = Section::new(node, path, &KEYS, top.diagnostics) else { continue };
         let mut group = group(&section, vips);
-        // The primary interface is always written as `None`, so that interfaces can be compared.
-        if group.interface == primary {
+        // The primary interface is always stored as `None`, so that the groups' interfaces can be compared.
+        if group.interface == primary_interface {
             group.interface = None;
         }
 
-        let is_new_id = ids.insert((group.id, group.interface.clone(), group.is_ipv4()));
-        if !is_new_id {
-            section.problem(
-                "id",
-                format!("{} is used twice on one interface; choose another", group.id),
-            );
-        }
-        assign_vips(&section, &group, &mut unassigned);
-
-        if let Some(name) = &group.interface {
-            interfaces.extend(group.vips.iter().map(|vip| (*vip, name.clone())));
-        }
-        interfaces.extend(vip_interfaces(&section, &group.vips));
-
-        let options = options(&section, &group);
-        groups.push((group, options));
+        claim_id(&section, &group, &mut used_ids);
+        assign_vips(&section, &group, &mut unassigned_vips);
+        parsed.add(&section, group);
     }
 
-    if !groups.is_empty()
-        && let Some(vip) = unassigned.first()
+    if !parsed.groups.is_empty()
+        && let Some(vip) = unassigned_vips.first()
     {
         top.problem("vrrp", format!("{vip} is in no group; add it to a group's `vip`"));
     }
-    interfaces.retain(|_, name| Some(&*name) != primary.as_ref());
-    (groups, interfaces)
+    if let Some(primary_interface) = primary_interface {
+        parsed.interfaces.retain(|_, name| *name != primary_interface);
+    }
+    parsed
+}
+
+/// A group's id, with the interface and IP version within which it must be unique.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ScopedId {
+    id: u8,
+    interface: Option<String>,
+    is_ipv4: bool,
+}
+
+/// Adds a group's id to `used_ids`. Reports an error if an earlier group has it on the same interface and IP version.
+fn claim_id(section: &Section<'_>, group: &Group, used_ids: &mut BTreeSet<ScopedId>) {
+    let scoped_id =
+        ScopedId { id: group.id, interface: group.interface.clone(), is_ipv4: group.is_ipv4() };
+    let is_new = used_ids.insert(scoped_id);
+    if !is_new {
+        let message = format!("{} is used twice on one interface; choose another", group.id);
+        section.problem("id", message);
+    }
 }
 
 /// The entries of `vrrp` with their paths. A single group needs no list.
@@ -132,29 +161,31 @@ fn assign_vips(section: &Section<'_>, group: &Group, unassigned: &mut BTreeSet<&
     }
 }
 
-/// Parses one group, which has all VIPs unless it lists its own, and reports settings that conflict.
+/// Parses one VRRP group, which has `all_vips` unless it lists its own, and reports settings that conflict. After an
+/// error, the result has placeholder values, such as the id 0.
 fn group(section: &Section<'_>, all_vips: &[IpAddr]) -> Group {
     if !section.has("id") {
-        section.missing("id", "missing; set the same number from 1 to 255 on all hosts");
+        section.report_missing("id", "missing; set the same number from 1 to 255 on all hosts");
     }
 
-    let vips = section.subset("vip", all_vips).unwrap_or_else(|| all_vips.to_vec());
-    let default = Group::new(byte(section, "id").unwrap_or(0), vips);
+    let vips = section.selected_vips("vip", all_vips).unwrap_or_else(|| all_vips.to_vec());
+    let default = Group::new(nonzero_byte(section, "id").unwrap_or(0), vips);
     let preempt_delay = section.duration("preemptDelay", Duration::ZERO..=HOUR).unwrap_or_default();
     let version = section.number("version", 2, 3);
 
     let group = Group {
-        name: section.name("name").unwrap_or(default.name),
+        name: section.printable_name("name").unwrap_or(default.name),
         version: if version == Some(3) { Version::V3 } else { Version::V2 },
-        priority: byte(section, "priority").unwrap_or(default.priority),
+        priority: nonzero_byte(section, "priority").unwrap_or(default.priority),
         interval: section.duration("interval", Duration::ZERO..=HOUR).unwrap_or(default.interval),
         password: password(section),
         pseudo_header: section.boolean("pseudoHeader").unwrap_or(default.pseudo_header),
+        // A group that never preempts has no delay.
         preempt_delay: section.boolean("preempt").unwrap_or(true).then_some(preempt_delay),
         interface: section.text("interface").map(|text| text.value),
         source: section.address("source"),
         peers: section.addresses("peers"),
-        unadvertised: section.subset("unadvertised", &default.vips).unwrap_or_default(),
+        unadvertised: section.selected_vips("unadvertised", &default.vips).unwrap_or_default(),
         track: track::read(section),
         notify: notify(section),
         ..default
@@ -172,10 +203,12 @@ fn group(section: &Section<'_>, all_vips: &[IpAddr]) -> Group {
 }
 
 /// Reads a number from 1 to 255.
-fn byte(section: &Section<'_>, key: &str) -> Option<u8> {
+fn nonzero_byte(section: &Section<'_>, key: &str) -> Option<u8> {
     section.number(key, 1, 255).map(|number| number as u8)
 }
 
+/// Parses `multicastGroup`, the destination of advertisements. Reports it unless it is a multicast address of the
+/// group's IP version.
 fn multicast_group(section: &Section<'_>, is_ipv4: bool) -> Option<IpAddr> {
     match section.text("multicastGroup")?.value.parse::<IpAddr>() {
         Ok(address) if address.is_multicast() && address.is_ipv4() == is_ipv4 => Some(address),
@@ -192,7 +225,7 @@ fn options(section: &Section<'_>, group: &Group) -> GroupOptions {
     let multicast_group = multicast_group(section, group.is_ipv4());
 
     GroupOptions {
-        sync_group: section.name("syncGroup"),
+        sync_group: section.printable_name("syncGroup"),
         ignores_interface: section.boolean("trackInterface") == Some(false),
         multicast_group,
     }
@@ -204,10 +237,18 @@ fn vip_interfaces(group: &Section<'_>, vips: &[IpAddr]) -> Vec<(IpAddr, String)>
         return Vec::new();
     }
 
-    let keys: Vec<String> = vips.iter().map(ToString::to_string).collect();
-    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    // The map's only valid keys are the group's VIPs.
+    let vip_texts: Vec<String> = vips.iter().map(ToString::to_string).collect();
+    let keys: Vec<&str> = vip_texts.iter().map(String::as_str).collect();
     let Some(section) = group.child("vipInterfaces", &keys) else { return Vec::new() };
-    vips.iter().zip(keys).filter_map(|(vip, key)| Some((*vip, section.text(key)?.value))).collect()
+
+    let mut interfaces = Vec::new();
+    for (vip, key) in vips.iter().zip(keys) {
+        if let Some(name) = section.text(key) {
+            interfaces.push((*vip, name.value));
+        }
+    }
+    interfaces
 }
 
 /// Parses a VRRP group's `password`. An empty one means none, and a long one is truncated with a notice.
@@ -226,7 +267,7 @@ fn password(section: &Section<'_>) -> Option<Password> {
 
 /// Parses the commands that a VRRP group runs when its state changes. `notifyTimeout` limits the run time of each.
 fn notify(section: &Section<'_>) -> Vec<Notify> {
-    let timeout = if section.is("notifyTimeout", "none") {
+    let timeout = if section.has_value("notifyTimeout", "none") {
         Duration::MAX
     } else {
         section

@@ -13,6 +13,7 @@ use crate::text::yaml::{Node, Value};
 
 const MAX_TRACKERS: usize = 64;
 
+/// Parses what a tracker watches, and returns it after the tracker's default name.
 type ReadTarget = fn(&Section<'_>) -> Option<(String, Tracked)>;
 
 /// Parses a VRRP group's `track` list: the checks whose results change its priority or state.
@@ -25,23 +26,27 @@ pub(super) fn read(group: &Section<'_>) -> Vec<Tracker> {
     nodes.into_iter().filter_map(|(node, path)| tracker(group, node, path)).collect()
 }
 
-/// Parses one tracker. Its keys decide the kind: an interface, a command, a process, or else a server.
+/// Parses the entry `node` of a VRRP group's `track` list, at the key path `path`. It tracks an interface, a command or
+/// a process if it has such a key, and otherwise a server.
 fn tracker(group: &Section<'_>, node: &Node, path: String) -> Option<Tracker> {
+    // Each kind of tracker has its own valid keys and its own parser.
     let (mut keys, read_target): (Vec<&str>, ReadTarget) = if has_key(node, "interface") {
-        (vec!["interface"], interface)
+        (vec!["interface"], interface_target)
     } else if has_key(node, "command") {
-        (vec!["command", "period", "timeout", "fall", "rise"], script)
+        (vec!["command", "period", "timeout", "fall", "rise"], command_target)
     } else if has_key(node, "process") {
-        (vec!["process", "count", "period", "fall", "rise"], process)
+        (vec!["process", "count", "period", "fall", "rise"], process_target)
     } else {
-        ([&["process", "interface", "address"], &health::KEYS[..]].concat(), server)
+        // `process` and `interface` are listed only so that they are suggested for a typo.
+        let keys = [&["process", "interface", "address"], &health::KEYS[..]].concat();
+        (keys, server_target)
     };
     keys.extend(["name", "weight"]);
 
     let section = Section::new(node, path, &keys, group.diagnostics)?;
     let (default_name, target) = read_target(&section)?;
     Some(Tracker {
-        name: section.name("name").unwrap_or(default_name),
+        name: section.printable_name("name").unwrap_or(default_name),
         target,
         weight: weight(&section).unwrap_or(0),
     })
@@ -51,14 +56,14 @@ fn has_key(node: &Node, key: &str) -> bool {
     matches!(&node.value, Value::Map(entries) if entries.iter().any(|entry| entry.is(key)))
 }
 
-fn interface(section: &Section<'_>) -> Option<(String, Tracked)> {
+fn interface_target(section: &Section<'_>) -> Option<(String, Tracked)> {
     let name = section.required_text("interface", "set the interface's name")?.value;
     Some((name.clone(), Tracked::Interface(name)))
 }
 
 /// Parses a VRRP tracker that runs a command periodically. Returns the program as its default name, and the tracker's
 /// target.
-fn script(section: &Section<'_>) -> Option<(String, Tracked)> {
+fn command_target(section: &Section<'_>) -> Option<(String, Tracked)> {
     let default = HealthCheck::TCP;
     let period = section.duration("period", CHECK_PERIODS).unwrap_or(default.period);
     let timeout = section.duration("timeout", CHECK_PERIODS).unwrap_or(period);
@@ -68,9 +73,9 @@ fn script(section: &Section<'_>) -> Option<(String, Tracked)> {
     Some((command.program.clone(), Tracked::Command { command, period, fall, rise }))
 }
 
-/// Parses a process tracker, and returns its default name with it. It runs as a health check, whose address is only a
-/// placeholder.
-fn process(section: &Section<'_>) -> Option<(String, Tracked)> {
+/// Parses a VRRP tracker that watches for running processes. Returns the process's name as its default name, and the
+/// tracker's target.
+fn process_target(section: &Section<'_>) -> Option<(String, Tracked)> {
     let name = section.required_text("process", "set the process's name")?.value;
     let test = Test::Process {
         name: name.clone(),
@@ -84,15 +89,20 @@ fn process(section: &Section<'_>) -> Option<(String, Tracked)> {
         options: Some(CheckOptions { test: Some(test), ..CheckOptions::default() }.into()),
         ..HealthCheck::TCP
     };
-    Some((name, Tracked::Server((Ipv4Addr::LOCALHOST, 0).into(), check)))
+
+    // The tracker runs as a server's health check, although it connects to nothing.
+    let placeholder_address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    Some((name, Tracked::Server(placeholder_address, check)))
 }
 
 /// Parses a VRRP tracker that runs a health check against a server, by default on this host. Returns the server's
 /// address as its default name, and the tracker's target.
-fn server(section: &Section<'_>) -> Option<(String, Tracked)> {
+fn server_target(section: &Section<'_>) -> Option<(String, Tracked)> {
     if !section.has("port") {
-        section
-            .missing("port", "missing; set a `port`, `process`, `command` or `interface` to track");
+        section.report_missing(
+            "port",
+            "missing; set a `port`, `process`, `command` or `interface` to track",
+        );
     }
 
     let check = health::check(section)?;

@@ -9,8 +9,8 @@ use anyhow::Result;
 use super::effects::{self, HEALTH_CHECK_OPTIONS};
 use super::frontend::PortRange;
 use super::proxy::Sections;
-use super::server::{self, Options};
-use super::{Proxy, Time, out_of_scope};
+use super::server::{self, ServerOptions};
+use super::{HaproxyTime, ProxySection, unsupported};
 use crate::file::import::balancer::{Balancer, Server, check_server_count};
 use crate::file::import::draft::Draft;
 use crate::file::import::map::Map;
@@ -19,10 +19,11 @@ use crate::file::import::statement::Statement;
 const SECOND: Duration = Duration::from_secs(1);
 const MAX_AFFINITY_TIMEOUT: Duration = Duration::from_hours(24);
 
-/// Adds the backend section's servers and settings to a load balancer, and chooses between kernel and TCP proxy.
+/// Adds the servers and settings of an HAProxy backend section to the load balancer for `ports`. It uses the TCP proxy,
+/// unless the user prefers the kernel and no feature needs the proxy.
 ///
 /// `has_other_ports` says that the frontend has further load balancers.
-pub(super) fn complete<'a>(
+pub(super) fn add_to<'a>(
     mut balancer: Balancer<'a>,
     sections: Sections<'a, '_>,
     ports: PortRange,
@@ -30,18 +31,19 @@ pub(super) fn complete<'a>(
     draft: &mut Draft<'_>,
 ) -> Result<Balancer<'a>> {
     let backend = sections.backend;
-    let server_options = Options::of_servers(backend)?;
+    let server_options = ServerOptions::of_servers(backend)?;
     let mut servers = convert_servers(&server_options, backend, ports, draft)?;
     let mut balancing = Balancing::read(backend, &server_options, &mut servers)?;
     let server_settings = ServerSettings::read(&server_options)?;
 
-    // The kernel can balance the port unless it uses a feature that only the TCP proxy has.
+    // Find the first feature that only the TCP proxy has, to name it in a message.
     let is_sticky_across_ports = balancing.is_sticky() && has_other_ports;
     let proxy_only_feature = balancing
         .proxy_only_algorithm()
         .or(server_settings.proxy_only_setting())
         .or(proxy_only_network_feature(&balancer, &servers, sections, ports))
         .or(is_sticky_across_ports.then_some("giving a client one server on all its ports"));
+
     if !draft.options.prefers_kernel {
         balancer.needs_proxy = true;
     } else if let Some(feature) = proxy_only_feature {
@@ -51,7 +53,7 @@ pub(super) fn complete<'a>(
         balancing.adapt_to_kernel(sections, &server_options);
     }
 
-    let mut map = add_keys(balancer.map, &balancing, &server_settings);
+    let mut map = add_balancing_keys(balancer.map, &balancing, &server_settings);
     if balancer.needs_proxy {
         map = sections.add_proxy_keys(map, balancing.is_sticky())?;
     }
@@ -68,31 +70,30 @@ fn proxy_only_network_feature(
     sections: Sections<'_, '_>,
     ports: PortRange,
 ) -> Option<&'static str> {
-    // So far, only the `bind` option `v6only` can have set `needs_proxy`.
+    // At this stage of the conversion, `needs_proxy` is set only if a `bind` line has the option `v6only`.
     let is_ipv6_only = balancer.needs_proxy;
-    let is_only_on_host_addresses =
-        balancer.vips.is_empty() && !balancer.listen.iter().any(IpAddr::is_unspecified);
 
     let reasons = [
         (servers.iter().any(is_on_loopback), "a server on loopback"),
         (changes_ip_version(balancer, servers), "changing the IP version"),
         (is_ipv6_only, "v6only"),
-        (is_only_on_host_addresses, "an address that no vrrp_instance holds"),
+        (balancer.is_only_on_host_addresses(), "an address that no vrrp_instance holds"),
         (sections.forwards_client_address(), "forwardfor"),
         (!ports.is_single(), "a large range of ports"),
     ];
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
 
-/// Adds the keys that say how servers are chosen and treated.
-fn add_keys(map: Map, balancing: &Balancing, settings: &ServerSettings) -> Map {
+/// Adds a load balancer's keys for choosing and treating servers. A slow start of under a second is dropped, because
+/// that is kube-vip's minimum.
+fn add_balancing_keys(map: Map, balancing: &Balancing, settings: &ServerSettings) -> Map {
     map.text("algorithm", balancing.algorithm)
         .text("sessionAffinity", balancing.has_affinity.then_some("ClientIP"))
         .duration("sessionAffinityTimeout", balancing.affinity_timeout)
         .text("proxyProtocol", settings.proxy_protocol)
-        .switch("closeFailed", settings.closes_failed)
-        .switch("closeBackups", settings.closes_backups)
-        .switch("allBackups", balancing.uses_all_backups)
+        .true_if("closeFailed", settings.closes_failed)
+        .true_if("closeBackups", settings.closes_backups)
+        .true_if("allBackups", balancing.uses_all_backups)
         .duration("slowStart", settings.slow_start.filter(|time| *time >= SECOND))
 }
 
@@ -107,20 +108,21 @@ struct ServerSettings {
 impl ServerSettings {
     /// Reads the `server` options that kube-vip sets once per load balancer. Fails if the servers disagree on the PROXY
     /// protocol. The first `slowstart` applies to all.
-    fn read(server_options: &[Options<'_>]) -> Result<Self> {
-        let proxy_protocol = server_options.first().and_then(Options::proxy_protocol);
+    fn read(server_options: &[ServerOptions<'_>]) -> Result<Self> {
+        let proxy_protocol = server_options.first().and_then(ServerOptions::proxy_protocol);
         if let Some(other) =
-            server_options.iter().find(|line| line.proxy_protocol() != proxy_protocol)
+            server_options.iter().find(|server| server.proxy_protocol() != proxy_protocol)
         {
-            return Err(out_of_scope(other.line, "`send-proxy` on only some servers"));
+            return Err(unsupported(other.line, "`send-proxy` on only some servers"));
         }
 
-        let closes_failed = server_options.iter().any(|line| line.has("on-marked-down"));
-        let closes_backups = server_options.iter().any(|line| line.has("on-marked-up"));
+        // These options close a server's connections when it fails, and the backups' when a regular server returns.
+        let closes_failed = server_options.iter().any(|server| server.has("on-marked-down"));
+        let closes_backups = server_options.iter().any(|server| server.has("on-marked-up"));
 
         let mut slow_start = None;
-        for line in server_options {
-            slow_start = line.time("slowstart")?;
+        for server in server_options {
+            slow_start = server.time("slowstart")?;
             if slow_start.is_some() {
                 break;
             }
@@ -149,54 +151,56 @@ fn changes_ip_version(balancer: &Balancer<'_>, servers: &[Server<'_>]) -> bool {
 /// Converts a backend section's `server` lines. First estimates the work and the size of the result, and fails if they
 /// would exceed the import's limit.
 fn convert_servers<'a>(
-    server_options: &[Options<'a>],
-    backend: &Proxy<'a>,
+    server_options: &[ServerOptions<'a>],
+    backend: &ProxySection<'a>,
     ports: PortRange,
     draft: &mut Draft<'_>,
 ) -> Result<Vec<Server<'a>>> {
-    check_server_count(backend.section, server_options.len())?;
+    let server_count = server_options.len();
+    check_server_count(backend.section, server_count)?;
 
-    // Each server searches the section for settings, which is faster without the other servers.
+    // Converting a server searches the section for settings, which is faster in a copy without the `server` lines.
     let mut settings = backend.clone();
     settings.statements.retain(|statement| !statement.is("server|server-template"));
-    draft.count_lookups_toward_limit(
-        backend.section,
-        server_options.len(),
-        settings.statements.len(),
-    )?;
+    draft.count_lookups_toward_limit(backend.section, server_count, settings.statements.len())?;
 
-    // Each server gets a copy of the check.
-    let check_lines = settings
-        .matching("tcp-check|http-check|default-server")
-        .chain(settings.matching(HEALTH_CHECK_OPTIONS));
-    let check_size: usize = check_lines.map(Statement::cost).sum();
-    draft.count_toward_limit(backend.section, server_options.len() * check_size)?;
+    // Each server gets its own copy of the health check.
+    draft.count_toward_limit(backend.section, server_count * health_check_cost(&settings))?;
 
-    server_options.iter().map(|line| server::convert(line, &settings, ports, draft)).collect()
+    server_options.iter().map(|options| server::convert(options, &settings, ports, draft)).collect()
 }
 
-/// Puts the load balancers that share a backend section's affinity into one `affinityGroup`, which needs the proxy.
+/// Estimates how much one copy of a backend section's health check counts toward the import's size limit.
+fn health_check_cost(backend: &ProxySection<'_>) -> usize {
+    let rules = backend.matching("tcp-check|http-check|default-server");
+    rules.chain(backend.matching(HEALTH_CHECK_OPTIONS)).map(Statement::cost).sum()
+}
+
+/// Puts the load balancers that take their session affinity from the same backend section into one `affinityGroup`,
+/// and switches them to the TCP proxy, which such a group needs.
 ///
 /// HAProxy's affinity belongs to a backend section, so a client gets one server on all ports that lead there.
 pub(super) fn share_affinity(balancers: &mut [Balancer<'_>]) {
-    let mut port_counts = BTreeMap::new();
-    for section in balancers.iter().filter_map(|balancer| balancer.affinity_of) {
-        *port_counts.entry(section.id).or_insert(0) += 1;
+    let mut balancer_counts = BTreeMap::new();
+    for backend in balancers.iter().filter_map(|balancer| balancer.affinity_of) {
+        *balancer_counts.entry(backend.id).or_insert(0) += 1;
     }
 
     for balancer in balancers {
-        if let Some(section) = balancer.affinity_of
-            && port_counts[&section.id] > 1
-        {
-            if !balancer.needs_proxy {
-                section.report_difference(
-                    "uses the TCP proxy, to give a client one server on all its ports",
-                );
-                balancer.needs_proxy = true;
-            }
-            balancer.map =
-                std::mem::take(&mut balancer.map).text("affinityGroup", Some(section.peek(1)));
+        let Some(backend) = balancer.affinity_of else { continue };
+        let is_shared = balancer_counts[&backend.id] > 1;
+        if !is_shared {
+            continue;
         }
+
+        if !balancer.needs_proxy {
+            backend.report_difference(
+                "uses the TCP proxy, to give a client one server on all its ports",
+            );
+            balancer.needs_proxy = true;
+        }
+        let map = std::mem::take(&mut balancer.map);
+        balancer.map = map.text("affinityGroup", Some(backend.name()));
     }
 }
 
@@ -226,9 +230,14 @@ impl Balancing {
 
     /// Prepares an imported backend for kube-vip's in-kernel balancer: replaces source hashing with session affinity,
     /// and warns about each setting that will behave differently from HAProxy.
-    fn adapt_to_kernel(&mut self, sections: Sections<'_, '_>, server_options: &[Options<'_>]) {
-        // Only `source` gets here, since the other algorithms need the proxy. Session affinity replaces it.
-        if self.algorithm.is_some() {
+    fn adapt_to_kernel(
+        &mut self,
+        sections: Sections<'_, '_>,
+        server_options: &[ServerOptions<'_>],
+    ) {
+        // The only possible algorithm here is `source`, because the others need the TCP proxy.
+        let hashes_source = self.algorithm.is_some();
+        if hashes_source {
             self.algorithm = None;
             self.has_affinity = true;
             sections.backend.section.report_difference(
@@ -249,11 +258,11 @@ impl Balancing {
         }
     }
 
-    /// Reads the algorithm and session affinity from `balance` and the stick rules. The caller's `servers` change too:
+    /// Reads how an HAProxy backend chooses servers, from `balance` and the stick rules. This also changes `servers`:
     /// backups are sorted last, and `balance first` or a stick rule may change which servers are backups.
     fn read(
-        backend: &Proxy<'_>,
-        server_options: &[Options<'_>],
+        backend: &ProxySection<'_>,
+        server_options: &[ServerOptions<'_>],
         servers: &mut [Server<'_>],
     ) -> Result<Self> {
         let mut balancing = Self {
@@ -262,13 +271,10 @@ impl Balancing {
         };
         servers.sort_by_key(|server| server.is_backup);
 
-        let candidates =
-            servers.iter().filter(|server| !server.is_backup || balancing.uses_all_backups);
-        let has_template = server_options.iter().any(|options| options.line.is("server-template"));
-        let has_several_candidates = candidates.count() > 1 || has_template;
         if let Some(balance) = backend.take_last("balance") {
             balance.mark_imported();
-            if has_several_candidates {
+            // With a single server to choose from, the algorithm makes no difference.
+            if balancing.has_several_candidates(server_options, servers) {
                 balancing.apply_balance(balance, server_options, servers)?;
             }
         }
@@ -278,8 +284,8 @@ impl Balancing {
             balancing.apply_stick_rule(stick, backend, servers)?;
         }
 
-        // `keeps_clients` means that a backup keeps its clients after the regular servers have returned. That needs
-        // session affinity, and does not apply to regular servers.
+        // `keeps_clients` lets a backup keep its clients after the regular servers have returned. That needs session
+        // affinity, and does not apply to regular servers.
         for server in servers {
             if !balancing.has_affinity || !server.is_backup {
                 server.keeps_clients = false;
@@ -288,16 +294,33 @@ impl Balancing {
         Ok(balancing)
     }
 
-    /// Sets the algorithm that `balance` names. Round robin and random need none.
+    /// Whether the algorithm may have several servers to choose from. Backups count only with `option allbackups`, and
+    /// a `server-template` stands for several servers.
+    fn has_several_candidates(
+        &self,
+        server_options: &[ServerOptions<'_>],
+        servers: &[Server<'_>],
+    ) -> bool {
+        let candidates = servers.iter().filter(|server| !server.is_backup || self.uses_all_backups);
+        let has_template = server_options.iter().any(|options| options.line.is("server-template"));
+        candidates.count() > 1 || has_template
+    }
+
+    /// Converts HAProxy's `balance ALGORITHM [ARGUMENT]`, and fails for an algorithm that kube-vip lacks. Round robin
+    /// and random keep kube-vip's default. `first` without connection limits turns every server after the first into a
+    /// backup.
     fn apply_balance(
         &mut self,
         balance: &Statement,
-        server_options: &[Options<'_>],
+        server_options: &[ServerOptions<'_>],
         servers: &mut [Server<'_>],
     ) -> Result<()> {
-        match (balance.peek(1), balance.peek(2)) {
+        let algorithm = balance.peek(1);
+        let argument = balance.peek(2);
+
+        match (algorithm, argument) {
             ("" | "roundrobin" | "static-rr", _) => {}
-            (random, _) if random.starts_with("random") => {}
+            _ if algorithm.starts_with("random") => {}
             ("source", _) | ("hash", "src") => {
                 self.algorithm = Some("source");
                 balance.report_difference("clients are hashed to other servers than by HAProxy");
@@ -311,23 +334,25 @@ impl Balancing {
                 self.uses_all_backups = false;
             }
             ("first", _) => self.algorithm = Some("first"),
-            _ => return Err(out_of_scope(balance, "this algorithm")),
+            _ => return Err(unsupported(balance, "this algorithm")),
         }
         Ok(())
     }
 
     /// Converts HAProxy's `stick on KEY`. The key `src` becomes session affinity. A key that is the same for all
-    /// clients sends them all to one server, which becomes the algorithm `single`.
+    /// clients sends them all to one server, which becomes the algorithm `single`. Fails for any other rule.
     fn apply_stick_rule(
         &mut self,
         stick: &Statement,
-        backend: &Proxy<'_>,
+        backend: &ProxySection<'_>,
         servers: &mut [Server<'_>],
     ) -> Result<()> {
-        // Further words would be a table or a condition.
-        let ends_after_key = stick.words.len() == 3;
+        const KEY_INDEX: usize = 2;
 
-        match stick.peek(2) {
+        // Further words would name another table or a condition, which kube-vip cannot express.
+        let ends_after_key = stick.words.len() == KEY_INDEX + 1;
+
+        match stick.peek(KEY_INDEX) {
             "src" if ends_after_key => {
                 let expiry = stick_table_expiry(backend)?;
                 if expiry.is_some_and(|expiry| expiry > MAX_AFFINITY_TIMEOUT) {
@@ -339,23 +364,24 @@ impl Balancing {
                     expiry.map(|expiry| expiry.clamp(SECOND, MAX_AFFINITY_TIMEOUT));
                 self.has_affinity = true;
             }
-            // All clients share one entry, which keeps even a backup in use.
+            // All clients share one entry of the stick table. They stay on its server even if that is a backup, so
+            // backups become regular servers.
             "dst" | "dst_port" | "be_id" | "int(1)" if ends_after_key => {
                 for server in servers {
                     server.is_backup = false;
                 }
                 self.algorithm = Some("single");
             }
-            _ => return Err(out_of_scope(stick, "this rule")),
+            _ => return Err(unsupported(stick, "this rule")),
         }
         Ok(())
     }
 }
 
 /// The `expire` time of the backend's `stick-table`, which is how long HAProxy remembers a client's server.
-fn stick_table_expiry(backend: &Proxy<'_>) -> Result<Option<Duration>> {
+fn stick_table_expiry(backend: &ProxySection<'_>) -> Result<Option<Duration>> {
     let Some(table) = backend.take_last("stick-table") else { return Ok(None) };
     table.mark_imported();
-    let expiry = table.argument::<Time>(1, "expire")?;
-    Ok(expiry.map(|Time(duration)| duration))
+    let expiry = table.take_option_value::<HaproxyTime>(1, "expire")?;
+    Ok(expiry.map(|HaproxyTime(duration)| duration))
 }

@@ -1,25 +1,40 @@
 //! Converts a server's health check. Of a section's check options, the last one counts.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::Result;
 
 use super::effects::HEALTH_CHECK_OPTIONS;
-use super::server::Options;
-use super::{Proxy, Time, out_of_scope};
+use super::server::ServerOptions;
+use super::{HaproxyTime, ProxySection, unsupported};
 use crate::config::Pattern;
 use crate::file::backends::is_dns_name;
 use crate::file::dialogue::from_hex;
-use crate::file::import::balancer::smtp;
+use crate::file::import::balancer::add_smtp_steps;
 use crate::file::import::map::Map;
 use crate::file::import::statement::Statement;
 
 /// A shorter `timeout check` is replaced by the period.
 const MIN_TIMEOUT_MS: u128 = 100;
 
-/// Builds a server's `healthCheck` from its own options and the backend's check rules.
-pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u16) -> Result<Map> {
-    let option = backend.take_last(HEALTH_CHECK_OPTIONS).inspect(|option| option.mark_imported());
+/// The position of the action in a rule `http-check ACTION …` or `tcp-check ACTION …`.
+const ACTION_INDEX: usize = 1;
+
+/// The position of the first word after a rule's action.
+const FIRST_ARGUMENT: usize = 2;
+
+/// Builds the `healthCheck` of an HAProxy server, from the options on its `server` line and from its backend's check
+/// directive, such as `option httpchk`, with that directive's rules.
+pub(super) fn convert(
+    server: &ServerOptions<'_>,
+    backend: &ProxySection<'_>,
+    server_port: u16,
+) -> Result<Map> {
+    let option = backend.take_last(HEALTH_CHECK_OPTIONS);
+    if let Some(option) = option {
+        option.mark_imported();
+    }
     let rules = import_rules(backend, option);
     let connection = Connection::read(server, &rules)?;
     let check = protocol_keys(server.line, option, &rules, &connection)?;
@@ -28,18 +43,32 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
         report_tls_differences(server)?;
     }
 
-    let period = server.time("inter")?.unwrap_or(Duration::from_secs(2));
-    let timeout = timeout(backend)?.unwrap_or(period);
+    // The key `host` holds the TLS server name. For an HTTP check, `protocol_keys` has set it already.
     let is_http = option.is_some_and(|option| option.is("option httpchk"));
-    // An HTTP check has set `host` already.
-    let server_name = if connection.is_tls && !is_http { connection.name } else { None };
+    let server_name = if connection.is_tls && !is_http { connection.server_name } else { None };
+
+    let check = check
+        .text("host", server_name.filter(|name| is_dns_name(name)))
+        .true_if("insecureSkipVerify", connection.is_tls)
+        .number("port", connection.port.filter(|port| *port != server_port))
+        .text("proxyProtocol", connection.proxy_protocol);
+    add_timing_keys(check, server, backend)
+}
+
+/// Adds the periods, timeout and thresholds of an HAProxy server's health check to `check`.
+fn add_timing_keys(
+    check: Map,
+    server: &ServerOptions<'_>,
+    backend: &ProxySection<'_>,
+) -> Result<Map> {
+    const DEFAULT_PERIOD: Duration = Duration::from_secs(2);
+
+    let period = server.time("inter")?.unwrap_or(DEFAULT_PERIOD);
+    let timeout = timeout(backend)?.unwrap_or(period);
 
     Ok(check
-        .text("host", server_name.filter(|name| is_dns_name(name)))
-        .switch("insecureSkipVerify", connection.is_tls)
-        .number("port", connection.port.filter(|port| *port != server_port))
-        .text("proxyProtocol", connection.proxy_protocol)
         .duration("period", Some(period))
+        // HAProxy counts the period from the end of a check.
         .text("periodFrom", Some("end"))
         .duration("downPeriod", server.time("downinter")?)
         .duration("fastPeriod", server.time("fastinter")?)
@@ -48,13 +77,19 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
         .number("rise", server.value::<u32>("rise")?))
 }
 
-/// Reports how a check over TLS differs from HAProxy's.
-fn report_tls_differences(server: &Options<'_>) -> Result<()> {
-    if server.has("ca-file")
-        && server.value::<String>("verify")?.is_none_or(|verify| verify != "none")
-    {
+/// The action of an `http-check` or `tcp-check` rule, such as `connect`, `send` or `expect`.
+fn action(rule: &Statement) -> &str {
+    rule.peek(ACTION_INDEX)
+}
+
+/// Warns the user of the ways in which kube-vip's health check over TLS differs from HAProxy's.
+fn report_tls_differences(server: &ServerOptions<'_>) -> Result<()> {
+    let haproxy_verifies_certificate =
+        server.has("ca-file") && server.value::<String>("verify")?.as_deref() != Some("none");
+    if haproxy_verifies_certificate {
         server.line.report_difference("the check verifies no certificate; set `caFile` for that");
     }
+
     server.line.report_difference(
         "the check needs TLS 1.3, or 1.2 with ECDHE; use `type: tls-hello` for an older server",
     );
@@ -62,9 +97,9 @@ fn report_tls_differences(server: &Options<'_>) -> Result<()> {
 }
 
 /// Reads `timeout check`; `None` if it is not set, or too short.
-fn timeout(backend: &Proxy<'_>) -> Result<Option<Duration>> {
+fn timeout(backend: &ProxySection<'_>) -> Result<Option<Duration>> {
     let Some(line) = backend.take_last("timeout check") else { return Ok(None) };
-    let Time(timeout) = line.parse(2)?;
+    let HaproxyTime(timeout) = line.parse_word(2)?;
     Ok((timeout.as_millis() >= MIN_TIMEOUT_MS).then_some(timeout))
 }
 
@@ -76,36 +111,40 @@ fn protocol_keys(
     rules: &[&Statement],
     connection: &Connection,
 ) -> Result<Map> {
-    let plain = Map::check(server, if connection.is_tls { "tls" } else { "tcp" });
-    let Some(option) = option else { return dialogue(plain, rules) };
+    let connect_check = Map::health_check(server, if connection.is_tls { "tls" } else { "tcp" });
+    let Some(option) = option else { return add_dialogue_steps(connect_check, rules) };
 
-    match option.peek(1) {
-        "tcp-check" => dialogue(plain, rules),
+    let option_name = option.peek(1);
+    match option_name {
+        "tcp-check" => add_dialogue_steps(connect_check, rules),
         "httpchk" => {
-            let check = Map::check(server, if connection.is_tls { "https" } else { "http" });
-            http(check, option, rules, connection.name.clone())
+            let check = Map::health_check(server, if connection.is_tls { "https" } else { "http" });
+            add_http_keys(check, option, rules, connection.server_name.clone())
         }
         "smtpchk" => {
             // The words are `option smtpchk HELLO DOMAIN`.
             let greeting =
                 option.words.get(2..4).map_or("HELO localhost".into(), |words| words.join(" "));
-            Ok(smtp(plain, &greeting))
+            Ok(add_smtp_steps(connect_check, &greeting))
         }
-        "ssl-hello-chk" if connection.is_tls => Ok(plain),
-        "redis-check" => Ok(Map::check(server, "redis")),
-        _ if connection.is_tls => Err(out_of_scope(option, "this check over TLS")),
-        "ssl-hello-chk" => Ok(Map::check(server, "tls-hello")),
-        // The fourth word of these two options follows `user`.
-        "mysql-check" => Ok(Map::check(server, "mysql").text("user", option.words.get(3))),
-        "pgsql-check" => Ok(Map::check(server, "postgresql").text("user", option.words.get(3))),
-        _ => Err(out_of_scope(option, "this check")),
+        "ssl-hello-chk" if connection.is_tls => Ok(connect_check),
+        "redis-check" => Ok(Map::health_check(server, "redis")),
+        // The remaining checks can be imported only without TLS.
+        _ if connection.is_tls => Err(unsupported(option, "this check over TLS")),
+        "ssl-hello-chk" => Ok(Map::health_check(server, "tls-hello")),
+        // The words of these two are `option CHECK user NAME`.
+        "mysql-check" => Ok(Map::health_check(server, "mysql").text("user", option.words.get(3))),
+        "pgsql-check" => {
+            Ok(Map::health_check(server, "postgresql").text("user", option.words.get(3)))
+        }
+        _ => Err(unsupported(option, "this check")),
     }
 }
 
 /// Returns the `http-check` or `tcp-check` rules that belong to the health check `option`, and marks them as imported.
 ///
 /// Rules that are inherited from `defaults` apply only if the backend section has neither the option nor a rule itself.
-fn import_rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a Statement> {
+fn import_rules<'a>(backend: &ProxySection<'a>, option: Option<&Statement>) -> Vec<&'a Statement> {
     let (keyword, option) = match option {
         Some(option) if option.is("option httpchk") => ("http-check", option),
         Some(option) if option.is("option tcp-check") => ("tcp-check", option),
@@ -114,7 +153,7 @@ fn import_rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a 
 
     let mut rules: Vec<_> = backend
         .matching(keyword)
-        .filter(|rule| !["comment", "send-state"].contains(&rule.peek(1)))
+        .filter(|rule| !["comment", "send-state"].contains(&action(rule)))
         .collect();
     let overrides_defaults =
         !backend.is_inherited(option) || rules.iter().any(|rule| !backend.is_inherited(rule));
@@ -128,65 +167,71 @@ fn import_rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a 
     rules
 }
 
-/// Marks a rule's action, such as `send` or `expect`, and its `comment TEXT` as imported, as far as it has them.
+/// Marks a check rule's action, such as `send` or `expect`, and its `comment TEXT` as imported. Either may be missing.
 fn mark_action_and_comment(rule: &Statement) {
-    let _ = rule.take_word(1);
-    let _ = rule.ignore_argument(2, "comment");
+    let _ = rule.take_word(ACTION_INDEX);
+    let _ = rule.ignore_option_with_value(FIRST_ARGUMENT, "comment");
 }
 
+/// How a health check connects to its server.
 struct Connection {
     port: Option<u16>,
     is_tls: bool,
-    name: Option<String>,
+    server_name: Option<String>,
     proxy_protocol: Option<&'static str>,
 }
 
 impl Connection {
-    /// Reads how the check connects from the server's options, which a leading `connect` rule overrides.
-    fn read(server: &Options<'_>, rules: &[&Statement]) -> Result<Self> {
-        // A check without its own port or address uses the PROXY protocol as the server's traffic does.
-        let is_like_traffic = !server.has("port") && !server.has("addr");
-        let check_protocol = server.proxy_protocol().unwrap_or("v1");
+    /// Reads how an HAProxy health check connects: from the server's options, as changed by a `connect` rule. Fails if
+    /// such a rule is not the first of the `rules` or names another address, because kube-vip's check has one
+    /// connection.
+    fn read(server: &ServerOptions<'_>, rules: &[&Statement]) -> Result<Self> {
+        let proxy_protocol_version = server.proxy_protocol().unwrap_or("v1");
+        // A check without its own port or address uses the PROXY protocol if the server's traffic does.
+        let has_own_target = server.has("port") || server.has("addr");
         let proxy_protocol = if server.has("check-send-proxy") {
-            Some(check_protocol)
-        } else if is_like_traffic {
-            server.proxy_protocol()
-        } else {
+            Some(proxy_protocol_version)
+        } else if has_own_target {
             None
+        } else {
+            server.proxy_protocol()
         };
+
         let mut connection = Self {
             port: server.value("port")?,
             is_tls: server.has("check-ssl"),
-            name: server.value("check-sni")?,
+            server_name: server.value("check-sni")?,
             proxy_protocol,
         };
 
         for (index, rule) in rules.iter().enumerate() {
-            if rule.peek(1) != "connect" {
+            if action(rule) != "connect" {
                 continue;
             }
-            if index > 0 || rule.take_option(2, "addr").is_some() {
-                return Err(out_of_scope(rule, "a check with further connections"));
+            if index > 0 || rule.take_option(FIRST_ARGUMENT, "addr").is_some() {
+                return Err(unsupported(rule, "a check with further connections"));
             }
 
-            connection = connection.with_connect_rule(rule, check_protocol)?;
+            connection = connection.with_connect_rule(rule, proxy_protocol_version)?;
         }
         Ok(connection)
     }
 
     /// Returns these connection settings as changed by an `http-check connect` or `tcp-check connect` rule.
     ///
-    /// The server's TLS and PROXY protocol settings stay only if the rule says `default`. `check_protocol` is the PROXY
-    /// protocol version that the rule's `send-proxy` turns on.
-    fn with_connect_rule(self, rule: &Statement, check_protocol: &'static str) -> Result<Self> {
-        /// The rule's options follow the two words `tcp-check connect`.
-        const FIRST_OPTION: usize = 2;
+    /// The server's TLS and PROXY protocol settings stay only if the rule says `default`. The rule's `send-proxy` turns
+    /// on the PROXY protocol in `proxy_protocol_version`.
+    fn with_connect_rule(
+        self,
+        rule: &Statement,
+        proxy_protocol_version: &'static str,
+    ) -> Result<Self> {
+        let inherits = rule.take_option(FIRST_ARGUMENT, "default").is_some();
+        rule.ignore_option(FIRST_ARGUMENT, "linger");
+        rule.ignore_option_with_value(FIRST_ARGUMENT, "alpn")?;
 
-        let inherits = rule.take_option(FIRST_OPTION, "default").is_some();
-        rule.ignore_option(FIRST_OPTION, "linger");
-        rule.ignore_argument(FIRST_OPTION, "alpn")?;
-        let proxy_protocol = if rule.take_option(FIRST_OPTION, "send-proxy").is_some() {
-            Some(check_protocol)
+        let proxy_protocol = if rule.take_option(FIRST_ARGUMENT, "send-proxy").is_some() {
+            Some(proxy_protocol_version)
         } else if inherits {
             self.proxy_protocol
         } else {
@@ -194,51 +239,57 @@ impl Connection {
         };
 
         Ok(Self {
-            port: rule.argument(FIRST_OPTION, "port")?.or(self.port),
-            is_tls: rule.take_option(FIRST_OPTION, "ssl").is_some() || (inherits && self.is_tls),
-            name: rule.argument(FIRST_OPTION, "sni")?.or(self.name),
+            port: rule.take_option_value(FIRST_ARGUMENT, "port")?.or(self.port),
+            is_tls: rule.take_option(FIRST_ARGUMENT, "ssl").is_some() || (inherits && self.is_tls),
+            server_name: rule.take_option_value(FIRST_ARGUMENT, "sni")?.or(self.server_name),
             proxy_protocol,
         })
     }
 }
 
-/// Adds the `tcp-check` rules to `check`, as steps that send or expect.
-fn dialogue(check: Map, rules: &[&Statement]) -> Result<Map> {
+/// Adds HAProxy's `tcp-check` rules to `check`, as steps that send or expect data. A `connect` rule is no step, and is
+/// converted elsewhere.
+fn add_dialogue_steps(check: Map, rules: &[&Statement]) -> Result<Map> {
     let mut steps = Vec::new();
     for rule in rules {
-        let step = match rule.peek(1) {
+        let step = match action(rule) {
             "connect" => continue,
-            "send" => Map::of(rule).text("send", Some(rule.take_word(2)?)),
-            "send-binary" => Map::of(rule).text("sendHex", Some(rule.take_word(2)?)),
-            _ => Expectation::read(rule)?.add_to(Map::of(rule))?,
+            "send" => Map::for_statement(rule).text("send", Some(rule.take_word(FIRST_ARGUMENT)?)),
+            "send-binary" => {
+                Map::for_statement(rule).text("sendHex", Some(rule.take_word(FIRST_ARGUMENT)?))
+            }
+            _ => Expectation::read(rule)?.add_to(Map::for_statement(rule))?,
         };
-        steps.push(step.node());
+        steps.push(step.into_node());
     }
     Ok(check.list("steps", steps))
 }
 
-/// Adds the request and expectations of `option httpchk` and its `http-check` rules to `check`.
-fn http(
+/// Adds the request and expectations of HAProxy's `option httpchk` and its `http-check` rules to `check`. Fails on a
+/// rule that kube-vip cannot express, such as a second expectation about the body.
+fn add_http_keys(
     mut check: Map,
     option: &Statement,
     rules: &[&Statement],
-    server_name: Option<String>,
+    tls_server_name: Option<String>,
 ) -> Result<Map> {
+    const ALL_STATUSES: Range<u16> = 100..600;
+
     let mut request = Request::of_option(option);
-    // Each expected status narrows this list of all statuses.
-    let mut statuses = Vec::from_iter(100..600);
+    let mut healthy_statuses = Vec::from_iter(ALL_STATUSES);
     let mut expects_body = false;
     for rule in rules {
-        match rule.peek(1) {
+        match action(rule) {
+            // The caller converts this rule with the connection's other settings.
             "connect" => {}
             "send" if !has_body_or_expression(rule) => request.apply_send_rule(rule)?,
             "disable-on-404" => rule.report_difference("a server that answers 404 counts as down"),
             _ => {
                 let expectation = Expectation::read(rule)?;
-                if expectation.kind.ends_with("status") {
-                    expectation.narrow(&mut statuses)?;
+                if expectation.is_about_status() {
+                    expectation.retain_passing(&mut healthy_statuses)?;
                 } else if expects_body {
-                    return Err(out_of_scope(rule, "a second expected body"));
+                    return Err(unsupported(rule, "a second expected body"));
                 } else {
                     expects_body = true;
                     check = expectation.add_to(check)?;
@@ -247,17 +298,19 @@ fn http(
         }
     }
 
-    let has_expectation = rules.iter().any(|rule| rule.peek(1) == "expect");
-    let ranges = if has_expectation { status_ranges(&statuses) } else { Vec::new() };
+    // Without any `expect` rule, no statuses are listed, so that the default ones apply.
+    let has_expectation = rules.iter().any(|rule| action(rule) == "expect");
+    let ranges = if has_expectation { status_ranges(&healthy_statuses) } else { Vec::new() };
 
-    Ok(add_request_keys(check, option, request, server_name, ranges))
+    Ok(add_request_keys(check, option, request, tls_server_name, ranges))
 }
 
 fn has_body_or_expression(rule: &Statement) -> bool {
     rule.words.iter().any(|word| word == "body" || word.contains("%["))
 }
 
-/// Adds the keys of an HTTP check's request, and the `ranges` of healthy statuses.
+/// Adds the keys of an HTTP check's `request`, and the `ranges` of healthy statuses, to `check`. `option` is HAProxy's
+/// `option httpchk` line, which may name the host, and which gets a warning if a full URI is reduced to its path.
 fn add_request_keys(
     check: Map,
     option: &Statement,
@@ -266,7 +319,8 @@ fn add_request_keys(
     ranges: Vec<String>,
 ) -> Map {
     let Request { method, mut path, mut headers, is_http_1_1 } = request;
-    if !path.starts_with('/') && path != "*" {
+    let is_full_uri = !path.starts_with('/') && path != "*";
+    if is_full_uri {
         path = path_of_uri(&path).unwrap_or("/".into());
         option.report_difference(format!("the check asks for {}", crate::text::quote(&path)));
     }
@@ -274,7 +328,8 @@ fn add_request_keys(
     // The words are `option httpchk METHOD URI VERSION HOST`.
     let host_in_option = option.words.get(5);
 
-    // HAProxy adds no Host header by itself. Our check omits it only in HTTP/1.0.
+    // HAProxy sends a Host header only if one is configured. kube-vip's check can omit it only in HTTP/1.0, so a
+    // request without a host uses that version.
     let has_host = host_in_option.is_some() || headers.iter().any(|header| is_host_header(header));
     let version = if is_http_1_1 && has_host { None } else { Some("HTTP/1.0") };
 
@@ -328,16 +383,20 @@ struct Request {
 }
 
 impl Request {
-    /// Reads `option httpchk [[METHOD] URI [VERSION]]`.
+    /// Reads the request from HAProxy's `option httpchk [[METHOD] URI [VERSION]]`. It defaults to `OPTIONS /` in
+    /// HTTP/1.0.
     fn of_option(option: &Statement) -> Self {
-        let (method, path) = match &option.words[2..] {
+        const METHOD_INDEX: usize = 2;
+        const VERSION_INDEX: usize = 4;
+
+        let (method, path) = match &option.words[METHOD_INDEX..] {
             [] => ("OPTIONS".to_owned(), "/".to_owned()),
             [path] => ("OPTIONS".to_owned(), path.clone()),
             [method, path, ..] => (method.clone(), path.clone()),
         };
 
-        // Older files hide headers behind the version, and newer ones may add the host.
-        let version = option.peek(4);
+        // Older files append headers to the version word, as in `HTTP/1.1\r\nHost:\ example.com`.
+        let version = option.peek(VERSION_INDEX);
         let headers =
             version.lines().skip(1).filter(|line| !line.is_empty()).map(str::to_owned).collect();
 
@@ -346,22 +405,20 @@ impl Request {
 
     /// Applies the method, URI, HTTP version and headers of an `http-check send` rule to the request.
     fn apply_send_rule(&mut self, rule: &Statement) -> Result<()> {
-        /// The rule's options follow the two words `http-check send`.
-        const FIRST_OPTION: usize = 2;
-
-        if let Some(method) = rule.argument(FIRST_OPTION, "meth")? {
+        if let Some(method) = rule.take_option_value(FIRST_ARGUMENT, "meth")? {
             self.method = method;
         }
-        if let Some(path) = rule.argument(FIRST_OPTION, "uri")? {
+        if let Some(path) = rule.take_option_value(FIRST_ARGUMENT, "uri")? {
             self.path = path;
         }
-        if let Some(version) = rule.argument::<String>(FIRST_OPTION, "ver")? {
+        if let Some(version) = rule.take_option_value::<String>(FIRST_ARGUMENT, "ver")? {
             self.is_http_1_1 = version != "HTTP/1.0";
         }
 
-        // Each header is `hdr NAME VALUE`. `take_word` marks `hdr` as imported.
-        for index in FIRST_OPTION..rule.words.len() {
-            if rule.peek(index) == "hdr" && rule.take_word(index).is_ok() {
+        // Each header is `hdr NAME VALUE`. `take_word` marks those three words as imported.
+        for index in FIRST_ARGUMENT..rule.words.len() {
+            if rule.peek(index) == "hdr" {
+                rule.take_word(index)?;
                 let name = rule.take_word(index + 1)?;
                 let value = rule.take_word(index + 2)?;
                 self.headers.push(format!("{name}: {value}"));
@@ -383,43 +440,56 @@ impl<'a> Expectation<'a> {
     /// Parses an `http-check` or `tcp-check` rule of the form `expect [!] KIND VALUE`. The `!` may also be attached to
     /// the kind. Any other rule cannot be imported.
     fn read(rule: &'a Statement) -> Result<Self> {
-        if rule.peek(1) != "expect" {
-            return Err(out_of_scope(rule, "this step"));
+        if action(rule) != "expect" {
+            return Err(unsupported(rule, "this step"));
         }
 
-        let kind_index = if rule.take_word(2)? == "!" { 3 } else { 2 };
+        let first_word = rule.take_word(FIRST_ARGUMENT)?;
+        let kind_index = if first_word == "!" { FIRST_ARGUMENT + 1 } else { FIRST_ARGUMENT };
         let kind = rule.take_word(kind_index)?.trim_start_matches('!');
         let value = rule.take_word(kind_index + 1)?;
-        Ok(Self { rule, is_negated: rule.peek(2).starts_with('!'), kind, value })
+        Ok(Self { rule, is_negated: first_word.starts_with('!'), kind, value })
     }
 
     /// Adds this HAProxy `expect` rule to a health check, as the key `expect`, `expectRegex` or `rejectRegex`. Fails
-    /// for a kind of rule that has no equivalent.
+    /// for an invalid value, or a kind of rule that has no equivalent.
     fn add_to(&self, map: Map) -> Result<Map> {
+        if self.kind == "string" && !self.is_negated {
+            return Ok(map.text("expect", Some(self.value)));
+        }
+
+        // Every other rule can be written only as a regular expression.
         let regex = match self.kind {
-            "string" if !self.is_negated => return Ok(map.text("expect", Some(self.value))),
             "string" => Some(Pattern::escape(self.value.as_bytes())),
             "binary" => from_hex(self.value).map(|bytes| Pattern::escape(&bytes)),
-            "rstring" => self.regex().ok().map(|_| self.value.to_owned()),
+            "rstring" if self.compile_regex().is_ok() => Some(self.value.to_owned()),
             _ => None,
         };
-        let regex = regex.ok_or_else(|| out_of_scope(self.rule, "this expectation"))?;
-        Ok(map.text(if self.is_negated { "rejectRegex" } else { "expectRegex" }, Some(regex)))
+        let regex = regex.ok_or_else(|| unsupported(self.rule, "this expectation"))?;
+
+        let key = if self.is_negated { "rejectRegex" } else { "expectRegex" };
+        Ok(map.text(key, Some(regex)))
     }
 
-    fn regex(&self) -> Result<regex::bytes::Regex> {
+    /// Whether this is `expect status` or `expect rstatus`, rather than an expectation about the body.
+    fn is_about_status(&self) -> bool {
+        self.kind.ends_with("status")
+    }
+
+    fn compile_regex(&self) -> Result<regex::bytes::Regex> {
         let pattern = Pattern { regex: self.value.to_owned(), is_forbidden: false };
-        pattern.compile().map_err(|_| out_of_scope(self.rule, "this regular expression"))
+        pattern.compile().map_err(|_| unsupported(self.rule, "this regular expression"))
     }
 
-    /// Keeps only the statuses that pass this expectation, and fails if none does.
-    fn narrow(&self, statuses: &mut Vec<u16>) -> Result<()> {
-        let regex = if self.kind == "rstatus" { Some(self.regex()?) } else { None };
+    /// Keeps only the HTTP `statuses` that pass this HAProxy `expect` rule, and fails if none does. The rule's value is
+    /// a regular expression for `rstatus`, and otherwise a list of statuses.
+    fn retain_passing(&self, statuses: &mut Vec<u16>) -> Result<()> {
+        let regex = if self.kind == "rstatus" { Some(self.compile_regex()?) } else { None };
         statuses.retain(|status| {
             let status = status.to_string();
             let matches = match &regex {
                 Some(regex) => regex.is_match(status.as_bytes()),
-                None => self.lists(&status),
+                None => self.includes_status(&status),
             };
             matches != self.is_negated
         });
@@ -431,7 +501,7 @@ impl<'a> Expectation<'a> {
     }
 
     /// Whether the value, such as `200,300-399`, includes the status.
-    fn lists(&self, status: &str) -> bool {
+    fn includes_status(&self, status: &str) -> bool {
         self.value.split(',').any(|range| {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             (first..=last).contains(&status)

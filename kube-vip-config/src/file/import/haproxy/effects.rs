@@ -107,19 +107,21 @@ pub(in crate::file::import) fn effect(statement: &Statement) -> Effect {
     if statement.is("program|log-forward") {
         return Some((Breaking, "this ends with HAProxy; run it in another way"));
     }
-    if statement.is("global")
-        && statement.children.iter().any(|child| child.is("maxconn|maxconnrate|maxsessrate"))
-    {
+
+    let has_global_limit = statement.is("global")
+        && statement.children.iter().any(|child| child.is("maxconn|maxconnrate|maxsessrate"));
+    if has_global_limit {
         return Some((Different, NO_CONNECTION_LIMIT_NOTE));
     }
     if let Some(text) = find_difference(&DIFFERENCES, statement) {
         return Some((Different, text));
     }
 
-    // HTTP directives do nothing in `mode tcp`. In `mode http`, their effect has been reported already.
-    let is_known = [HARMLESS_DIRECTIVES, HTTP_ONLY_DIRECTIVES, HEALTH_CHECK_OPTIONS]
-        .iter()
-        .any(|keywords| statement.is(keywords))
+    // Any other known directive can be left out. That includes those for HTTP: in `mode tcp` they do nothing, and in
+    // `mode http` the conversion has already reported their effect.
+    let is_known = statement.is(HARMLESS_DIRECTIVES)
+        || statement.is(HTTP_ONLY_DIRECTIVES)
+        || statement.is(HEALTH_CHECK_OPTIONS)
         || find_difference(&DIFFERENCES_IN_HTTP, statement).is_some();
     is_known.then_some((NoEffect, ""))
 }

@@ -42,9 +42,9 @@ pub(super) struct PortChanges {
 
 /// Ends the conversion with [`HaproxyOutcome::Kept`].
 #[derive(Debug)]
-struct OutOfScope(String);
+struct Unsupported(String);
 
-impl Display for OutOfScope {
+impl Display for Unsupported {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -52,21 +52,22 @@ impl Display for OutOfScope {
 
 /// Creates the error for an HAProxy feature that kube-vip lacks. Unlike other errors, it does not end the import:
 /// HAProxy is then kept in use.
-fn out_of_scope(statement: &Statement, what: impl Display) -> Error {
-    Error::msg(OutOfScope(
+fn unsupported(statement: &Statement, what: impl Display) -> Error {
+    Error::msg(Unsupported(
         statement.error(format!("kube-vip has no equivalent of {what}")).to_string(),
     ))
 }
 
 /// The directives of a section, after those of its `defaults`.
 #[derive(Clone)]
-struct Proxy<'a> {
+struct ProxySection<'a> {
     section: &'a Statement,
     statements: Vec<&'a Statement>,
 }
 
-impl<'a> Proxy<'a> {
-    /// Appends a section's directives to those of its `defaults`. `no option X` removes an earlier `option X`.
+impl<'a> ProxySection<'a> {
+    /// Collects the directives of an HAProxy section, after those that it inherits from `defaults`. `no option X`
+    /// removes an earlier `option X`.
     fn new(section: &'a Statement, defaults: Option<&Self>) -> Self {
         let mut statements =
             defaults.map(|defaults| defaults.statements.clone()).unwrap_or_default();
@@ -99,54 +100,34 @@ impl<'a> Proxy<'a> {
         line.id <= self.section.id
     }
 
+    /// Whether the section's last `mode` directive is `mode http`. Marks that directive as imported.
     fn is_http(&self) -> bool {
         self.take_last("mode").is_some_and(|line| matches!(line.take_word(1), Ok("http")))
     }
 }
 
-/// Converts all frontends. If one needs HAProxy, the draft is restored and the result is [`HaproxyOutcome::Kept`].
+/// Converts the frontends of an HAProxy file to load balancers in `draft`. If one uses a feature that kube-vip lacks,
+/// the draft is restored and the result is [`HaproxyOutcome::Kept`]. Other errors are returned.
 pub(super) fn convert<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<HaproxyOutcome> {
     if file.is_empty() {
         return Ok(HaproxyOutcome::Unknown);
     }
 
-    let before = draft.clone();
+    let original_draft = draft.clone();
     match convert_frontends(file, draft) {
         Ok(outcome) => Ok(outcome),
         Err(error) => {
-            *draft = before;
-            let OutOfScope(reason) = error.downcast::<OutOfScope>()?;
+            *draft = original_draft;
+            let Unsupported(reason) = error.downcast::<Unsupported>()?;
             Ok(HaproxyOutcome::Kept(reason))
         }
     }
 }
 
-/// Resolves each section's `defaults`, and converts the enabled frontends with their backends.
+/// Converts the enabled frontends of an HAProxy file, with their backends, to load balancers in `draft`.
 fn convert_frontends<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<HaproxyOutcome> {
-    let mut defaults = Vec::new();
-    let mut frontends = Vec::new();
-    let mut backends = BTreeMap::new();
-    for section in file.iter().filter(|section| section.is("defaults|frontend|backend|listen")) {
-        let proxy = Proxy::new(section, defaults_of(section, &defaults));
-        draft.count_toward_limit(section, proxy.statements.len())?;
-
-        if section.is("defaults") {
-            section.mark_imported();
-            defaults.push(proxy);
-        } else if proxy.take_last("disabled|enabled").is_some_and(|line| line.is("disabled")) {
-            section.ignore();
-        } else {
-            if section.is("backend|listen") {
-                backends.insert(section.peek(1), proxy.clone());
-            }
-            if section.is("frontend|listen") {
-                frontends.push(proxy);
-            }
-        }
-    }
-
-    let mut globals = file.iter().filter(|section| section.is("global"));
-    let has_global_log = globals.any(|global| global.children.iter().any(|line| line.is("log")));
+    let EnabledSections { frontends, backends } = EnabledSections::read(file, draft)?;
+    let has_global_log = has_global_log(file);
 
     let mut port_changes = PortChanges::default();
     for frontend in &frontends {
@@ -156,12 +137,65 @@ fn convert_frontends<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result
     Ok(HaproxyOutcome::Replaced(port_changes))
 }
 
+/// Whether a `global` section names a destination for logs.
+fn has_global_log(file: &[Statement]) -> bool {
+    let mut globals = file.iter().filter(|section| section.is("global"));
+    globals.any(|global| global.children.iter().any(|line| line.is("log")))
+}
+
+/// The frontends and backends of a file that are not disabled.
+struct EnabledSections<'a> {
+    frontends: Vec<ProxySection<'a>>,
+    /// By name.
+    backends: BTreeMap<&'a str, ProxySection<'a>>,
+}
+
+impl<'a> EnabledSections<'a> {
+    /// Collects the frontends and backends of an HAProxy file that are not disabled, each with the directives that it
+    /// inherits from `defaults`. A `listen` section is both. Fails if they exceed the import's size limit.
+    fn read(file: &'a [Statement], draft: &mut Draft<'_>) -> Result<Self> {
+        let mut defaults = Vec::new();
+        let mut frontends = Vec::new();
+        let mut backends = BTreeMap::new();
+        for section in file.iter().filter(|section| section.is("defaults|frontend|backend|listen"))
+        {
+            let proxy = ProxySection::new(section, defaults_of(section, &defaults));
+            draft.count_toward_limit(section, proxy.statements.len())?;
+
+            if section.is("defaults") {
+                section.mark_imported();
+                defaults.push(proxy);
+                continue;
+            }
+
+            let state = proxy.take_last("disabled|enabled");
+            if state.is_some_and(|line| line.is("disabled")) {
+                section.ignore();
+                continue;
+            }
+
+            if section.is("backend|listen") {
+                backends.insert(section.name(), proxy.clone());
+            }
+            if section.is("frontend|listen") {
+                frontends.push(proxy);
+            }
+        }
+        Ok(Self { frontends, backends })
+    }
+}
+
 /// Finds the `defaults` section that a section inherits from: the one named after `from` in its header, or else the
 /// latest. A `defaults` section itself inherits only with `from`.
-fn defaults_of<'a, 'p>(section: &Statement, defaults: &'p [Proxy<'a>]) -> Option<&'p Proxy<'a>> {
-    let name_after_from = section.words.iter().skip(1).skip_while(|word| *word != "from").nth(1);
+fn defaults_of<'a, 'p>(
+    section: &Statement,
+    defaults: &'p [ProxySection<'a>],
+) -> Option<&'p ProxySection<'a>> {
+    // The header is `KEYWORD [NAME] [from DEFAULTS]`.
+    let mut from_clause = section.words.iter().skip(1).skip_while(|word| *word != "from");
+    let name_after_from = from_clause.nth(1);
     match name_after_from {
-        Some(name) => defaults.iter().rfind(|proxy| proxy.section.peek(1) == name),
+        Some(name) => defaults.iter().rfind(|proxy| proxy.section.name() == name),
         None if section.is("defaults") => None,
         None => defaults.last(),
     }
@@ -179,9 +213,9 @@ fn split_address(text: &str) -> (&str, &str) {
 }
 
 /// A time in HAProxy's format, whose default unit is the millisecond.
-struct Time(Duration);
+struct HaproxyTime(Duration);
 
-impl FromStr for Time {
+impl FromStr for HaproxyTime {
     type Err = ();
 
     /// Parses an HAProxy time: a number with a unit, or a bare number of milliseconds.

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::command::{Script, account};
-use super::{Context, seconds};
-use crate::file::import::balancer::smtp;
+use super::command::{Script, take_account};
+use super::{Context, take_seconds};
+use crate::file::import::balancer::add_smtp_steps;
 use crate::file::import::draft::Draft;
 use crate::file::import::map::Map;
 use crate::file::import::messages::Level;
 use crate::file::import::statement::Statement;
 
-/// The most telling first, since only one is imported.
-const KINDS: [&str; 6] =
+/// keepalived's kinds of health check, with the most thorough first, since only one is imported.
+const CHECKER_KINDS: [&str; 6] =
     ["MISC_CHECK", "SSL_GET", "HTTP_GET", "SMTP_CHECK", "TCP_CHECK", "PING_CHECK"];
 
 /// A checker and the blocks around it, from which it inherits.
@@ -22,84 +22,102 @@ const KINDS: [&str; 6] =
 struct Scopes<'a> {
     checker: &'a Statement,
     server: &'a Statement,
-    service: &'a Statement,
+    virtual_server: &'a Statement,
 }
 
 impl<'a> Scopes<'a> {
     /// Finds the block to read an inherited setting from: the innermost of the checker, the `real_server` and the
     /// `virtual_server` that has one of the `|`-separated keywords.
-    fn setting(self, keywords: &str) -> &'a Statement {
+    fn innermost_with(self, keywords: &str) -> &'a Statement {
         [self.checker, self.server]
             .into_iter()
             .find(|block| block.children.iter().any(|child| child.is(keywords)))
-            .unwrap_or(self.service)
+            .unwrap_or(self.virtual_server)
     }
 
-    /// Zero counts as not set.
+    /// Reads an inherited duration. Zero counts as not set.
     fn time(self, keywords: &str) -> Result<Option<Duration>> {
-        let time = seconds(self.setting(keywords), keywords)?;
+        let time = take_seconds(self.innermost_with(keywords), keywords)?;
         Ok(time.filter(|time| !time.is_zero()))
     }
 
-    fn retries(self) -> Result<Option<u16>> {
-        self.setting("retry|nb_get_retry").value("retry|nb_get_retry")
+    /// Reads how often keepalived repeats a failed check before the server counts as down.
+    fn retries(self) -> Result<u16> {
+        const KEYWORDS: &str = "retry|nb_get_retry";
+
+        let default = if self.checker.is("MISC_CHECK") { 0 } else { 1 };
+        Ok(self.innermost_with(KEYWORDS).take_value::<u16>(KEYWORDS)?.unwrap_or(default))
+    }
+
+    /// Reads how long keepalived waits before it repeats a failed check.
+    fn retry_delay(self) -> Result<Duration> {
+        let default_seconds = if self.checker.is("SSL_GET|HTTP_GET") { 3 } else { 1 };
+        Ok(self.time("delay_before_retry")?.unwrap_or(Duration::from_secs(default_seconds)))
     }
 }
 
-/// Converts the health check of a keepalived `real_server` to a `healthCheck`, with keepalived's default timing.
-/// Returns `None` if it has none. Of several checks, [`choose_checker`] picks one.
+/// Converts the health check block ("checker") of a keepalived `real_server` to a `healthCheck`, with keepalived's
+/// default timing. Returns `None` if it has none. Of several, [`choose_checker`] picks one.
 pub(super) fn convert(
     server: &Statement,
-    service: &Statement,
+    virtual_server: &Statement,
     address: SocketAddr,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Option<Map>> {
-    let Some(block) = choose_checker(server) else { return Ok(None) };
-    let scopes = Scopes { checker: block, server, service };
+    let Some(checker) = choose_checker(server) else { return Ok(None) };
+    let scopes = Scopes { checker, server, virtual_server };
     let period = scopes.time("delay_loop")?.unwrap_or(Duration::from_secs(60));
     let mut timeout = scopes.time("connect_timeout")?.unwrap_or(Duration::from_secs(5));
-    let mut default_retries = 1;
-    // `SMTP_CHECK` may have its address and port in a `host` block.
-    let target = block.take_child("host").unwrap_or(block);
+    // The address and port to check are in the checker, or in the `host` block that an `SMTP_CHECK` may have.
+    let target = checker.take_child("host").unwrap_or(checker);
 
-    let check = if block.peek(0) == "MISC_CHECK" {
-        let path =
-            block.take_child("misc_path").ok_or_else(|| block.error("missing `misc_path`"))?;
+    // `MISC_CHECK` runs a script, and has a timeout of its own.
+    let check = if checker.is("MISC_CHECK") {
+        let script_line =
+            checker.take_child("misc_path").ok_or_else(|| checker.error("missing `misc_path`"))?;
         timeout = scopes.time("misc_timeout")?.unwrap_or(period);
-        default_retries = 0;
-        let command = Script::read(path, draft)?.command(account(block), context, draft);
-        Map::check(block, "command").text("command", Some(command))
+        script_check(checker, script_line, context, draft)?
     } else {
         network_check(scopes, address)?
     };
-    report_other_address(block, target, address)?;
+    report_other_address(checker, target, address)?;
 
-    let retries = scopes.retries()?.unwrap_or(default_retries);
-    let default_delay = Duration::from_secs(if block.is("SSL_GET|HTTP_GET") { 3 } else { 1 });
-    let retry_delay = scopes.time("delay_before_retry")?.unwrap_or(default_delay);
-    let own_port = own_port(target, server, address)?;
-
+    let retries = scopes.retries()?;
+    let retry_delay = scopes.retry_delay()?;
     let check = check
-        .number("port", own_port)
+        .number("port", separate_check_port(target, server, address)?)
         .duration("period", Some(period))
         .text("periodFrom", Some("end"))
         .duration("fastPeriod", (retries > 0).then_some(retry_delay))
         .duration("timeout", Some(timeout))
+        // `fall` counts the first failure as well as the retries.
         .number("fall", Some(u32::from(retries) + 1))
         .number("rise", Some(1));
     Ok(Some(check))
 }
 
+/// Converts keepalived's `MISC_CHECK` block `checker` to a health check that runs the command in `script_line`.
+fn script_check(
+    checker: &Statement,
+    script_line: &Statement,
+    context: Context<'_>,
+    draft: &mut Draft<'_>,
+) -> Result<Map> {
+    let script = Script::read(script_line, draft)?;
+    let command = script.convert(take_account(checker), context, draft);
+    Ok(Map::health_check(checker, "command").text("command", Some(command)))
+}
+
 /// Picks one health check block of a `real_server`, because a kube-vip backend has only one: the first in the order of
-/// preference in [`KINDS`]. The others are reported as omitted.
+/// preference in [`CHECKER_KINDS`]. The others are reported as omitted.
 fn choose_checker(server: &Statement) -> Option<&Statement> {
-    let mut blocks = KINDS.iter().flat_map(|kind| server.all(kind));
+    let mut blocks = CHECKER_KINDS.iter().flat_map(|kind| server.take_children(kind));
     let block = blocks.next()?;
     for other in blocks {
         other.omit(
             Level::Different,
-            format!("a backend has one check, so only its {} runs", block.peek(0)),
+            format!("a backend has one check, so only its {} runs", block.keyword()),
         );
     }
     Some(block)
@@ -108,7 +126,7 @@ fn choose_checker(server: &Statement) -> Option<&Statement> {
 /// Warns at the checker `block` if the `connect_ip` in `target` is not the backend's `address`. kube-vip can check only
 /// the backend itself.
 fn report_other_address(block: &Statement, target: &Statement, address: SocketAddr) -> Result<()> {
-    if target.value::<IpAddr>("connect_ip")?.is_some_and(|checked| checked != address.ip()) {
+    if target.take_value::<IpAddr>("connect_ip")?.is_some_and(|checked| checked != address.ip()) {
         block.report_breaking(
             "`connect_ip` is not supported, so the backend's own address is checked",
         );
@@ -116,45 +134,56 @@ fn report_other_address(block: &Statement, target: &Statement, address: SocketAd
     Ok(())
 }
 
-/// The port to check; `None` if that is the backend's.
-fn own_port(target: &Statement, server: &Statement, address: SocketAddr) -> Result<Option<u16>> {
+/// The port that a health check connects to: the `connect_port` in the block `target`, or else the port of the
+/// `real_server`. Returns `None` if that is unset, or is the port of `address`, to which the backend's traffic goes.
+fn separate_check_port(
+    target: &Statement,
+    server: &Statement,
+    address: SocketAddr,
+) -> Result<Option<u16>> {
+    let connect_port = target.take_value::<u16>("connect_port")?;
     // The server's line is `real_server ADDRESS PORT`.
-    let port: Option<u16> = target.value("connect_port")?.or(server.peek(2).parse().ok());
-    Ok(port.filter(|port| *port != 0 && *port != address.port()))
+    let server_port = server.peek(2).parse::<u16>().ok();
+    Ok(connect_port.or(server_port).filter(|port| *port != 0 && *port != address.port()))
 }
 
 /// Converts a keepalived checker that probes the network, such as `HTTP_GET`, to the keys that give a health check's
 /// type and what it sends and expects.
 fn network_check(scopes: Scopes<'_>, address: SocketAddr) -> Result<Map> {
-    let block = scopes.checker;
-    match block.peek(0) {
+    let checker = scopes.checker;
+    match checker.keyword() {
         "PING_CHECK" => {
             let command = format!("ping -c 1 {}", address.ip());
-            Ok(Map::check(block, "command").text("command", Some(command)))
+            Ok(Map::health_check(checker, "command").text("command", Some(command)))
         }
         "SMTP_CHECK" => {
-            let name = block.value("helo_name")?.unwrap_or("localhost".to_owned());
-            Ok(smtp(Map::check(block, "tcp"), &format!("HELO {name}")))
+            let name = checker.take_value("helo_name")?.unwrap_or("localhost".to_owned());
+            Ok(add_smtp_steps(Map::health_check(checker, "tcp"), &format!("HELO {name}")))
         }
         "SSL_GET" => {
-            let check = Map::check(block, "https").switch("insecureSkipVerify", true);
-            http(check, block, scopes.setting("virtualhost"))
+            let check = Map::health_check(checker, "https").true_if("insecureSkipVerify", true);
+            add_http_keys(check, checker, scopes.innermost_with("virtualhost"))
         }
-        "HTTP_GET" => http(Map::check(block, "http"), block, scopes.setting("virtualhost")),
-        _ => Ok(Map::check(block, "tcp")),
+        "HTTP_GET" => {
+            let check = Map::health_check(checker, "http");
+            add_http_keys(check, checker, scopes.innermost_with("virtualhost"))
+        }
+        _ => Ok(Map::health_check(checker, "tcp")),
     }
 }
 
-/// Adds the path and expectations of the checker's first `url`. `host_scope` has the inherited `virtualhost`.
-fn http(check: Map, block: &Statement, host_scope: &Statement) -> Result<Map> {
-    let mut urls = block.all("url");
+/// Adds the path, host and expectations of the first `url` block of keepalived's HTTP `checker` to `check`. Further
+/// URLs are omitted with a warning. If the block has no `virtualhost`, that of `host_scope` applies.
+fn add_http_keys(check: Map, checker: &Statement, host_scope: &Statement) -> Result<Map> {
+    let mut urls = checker.take_children("url");
     let Some(url) = urls.next() else { return Ok(check) };
     for other in urls {
         other.omit(Level::Different, "only the first URL is checked");
     }
 
+    // Each line is `status_code STATUS…`.
     let mut statuses = Vec::new();
-    for line in url.all("status_code") {
+    for line in url.take_children("status_code") {
         line.mark_imported();
         statuses.extend_from_slice(&line.words[1..]);
     }
@@ -163,8 +192,11 @@ fn http(check: Map, block: &Statement, host_scope: &Statement) -> Result<Map> {
     let regex_key =
         if url.take_child("regex_no_match").is_some() { "rejectRegex" } else { "expectRegex" };
     Ok(check
-        .text("path", url.value::<String>("path")?)
-        .text("host", url.value::<String>("virtualhost")?.or(host_scope.value("virtualhost")?))
+        .text("path", url.take_value::<String>("path")?)
+        .text(
+            "host",
+            url.take_value::<String>("virtualhost")?.or(host_scope.take_value("virtualhost")?),
+        )
         .text("status", Some(status))
-        .text(regex_key, url.value::<String>("regex")?))
+        .text(regex_key, url.take_value::<String>("regex")?))
 }

@@ -38,20 +38,25 @@ impl<'a> Script<'a> {
         let mut script = Self { statement, code: line.to_lowercase(), is_unreadable: false };
         // The script is the second word if the first is an interpreter, as in `/bin/sh /etc/check.sh`.
         for (index, word) in line.split_whitespace().take(2).enumerate() {
-            let is_program = word.starts_with('/') && (index == 0 || word.contains('.'));
-            if is_program {
+            // A second word is taken for a script only if it has a dot, as a file extension does.
+            let is_first_word = index == 0;
+            let may_be_script = word.starts_with('/') && (is_first_word || word.contains('.'));
+            if may_be_script {
                 script.append_file(word, draft)?;
             }
         }
         Ok(script)
     }
 
-    /// Appends a text file's lines to `code`, without comments, or records that the file cannot be read.
+    /// Appends the lines of the text file at `path` to `code`, in lower case and without comments. A binary file is
+    /// skipped. A file that cannot be read sets `is_unreadable`, unless it is a system program.
     fn append_file(&mut self, path: &str, draft: &mut Draft<'_>) -> Result<()> {
         let files = draft.environment.glob(Path::new(path));
         let bytes = files.first().and_then(|file| draft.environment.read(file).ok());
         let is_system_program = path.starts_with("/bin/") || path.starts_with("/usr/bin/");
-        self.is_unreadable |= bytes.is_none() && !is_system_program;
+        if bytes.is_none() && !is_system_program {
+            self.is_unreadable = true;
+        }
 
         let bytes = bytes.unwrap_or_default();
         draft.count_toward_limit(self.statement, bytes.len() / FILE_BYTES_PER_ENTRY)?;
@@ -68,12 +73,13 @@ impl<'a> Script<'a> {
         Ok(())
     }
 
+    /// Whether the script mentions HAProxy, other than in the path of its configuration directory.
     pub(super) fn names_haproxy(&self) -> bool {
         self.code.replace("/etc/haproxy/", "").contains("haproxy")
     }
 
-    /// Whether the script will break because kube-vip replaces HAProxy: it names the program, or seems to fetch one of its
-    /// statistics or monitoring pages.
+    /// Whether the script will break because kube-vip replaces HAProxy: it names the program, or seems to fetch one of
+    /// its statistics or monitoring pages.
     pub(super) fn needs_haproxy(&self, outcome: &HaproxyOutcome) -> bool {
         let HaproxyOutcome::Replaced(changes) = outcome else { return false };
         self.names_haproxy()
@@ -100,7 +106,7 @@ impl<'a> Script<'a> {
         let mut words = self.code.split(|c: char| !c.is_ascii_alphanumeric());
         let lists_sockets = words.any(|word| matches!(word, "ss" | "netstat" | "lsof" | "fuser"));
 
-        // A script without a port's number may use its name.
+        // A script that has no port number may name the port by its service name, so it could mean any port.
         let is_port_unknown = self.possible_ports().all(|number| number < FIRST_PORT);
         let names_affected_port =
             self.possible_ports().any(|number| changes.without_listener.contains(&number));
@@ -113,48 +119,46 @@ impl<'a> Script<'a> {
     }
 
     /// Guesses whether the script controls a daemon: whether one of its commands names both the daemon and one of the
-    /// `verbs`, as `systemctl stop keepalived` does.
+    /// `verbs`, as `systemctl stop keepalived` does. Commands that only print a message do not count.
     pub(super) fn acts_on(&self, daemon: &str, verbs: &[&str]) -> bool {
-        self.code.split(['\n', ';']).any(|line| {
-            // Paths are reduced to their last component.
-            let words: Vec<_> = line
-                .split(|c: char| c.is_whitespace() || "`'\"()".contains(c))
-                .filter_map(|word| word.rsplit('/').next())
-                .filter(|word| !word.is_empty())
-                .collect();
-
+        for command in self.code.split(['\n', ';']) {
+            let words = command_words(command);
             let only_prints = matches!(words[..], ["echo" | "logger", ..]);
-            let names_daemon = words
-                .iter()
-                .any(|word| matches!(word.strip_prefix(daemon), Some("" | ".service" | ".pid")));
+            let names_daemon = words.iter().any(|word| is_name_of_daemon(word, daemon));
             let has_verb = words.iter().any(|word| verbs.contains(word));
-            !only_prints && names_daemon && has_verb
-        })
+
+            if !only_prints && names_daemon && has_verb {
+                return true;
+            }
+        }
+        false
     }
 
-    /// The command line for kube-vip, under `setpriv` unless it runs as root. It also reports what may break the script.
+    /// Converts a keepalived script to a command line for kube-vip, under `setpriv` unless it runs as root. Also
+    /// records in the draft that there are commands, and warns about what may break the script.
     ///
-    /// `account` holds the user and group that the script itself names.
-    pub(super) fn command(
+    /// `own_account` holds the user and group that are configured for this script, if any.
+    pub(super) fn convert(
         &self,
-        account: &[String],
+        own_account: &[String],
         context: Context<'_>,
         draft: &mut Draft<'_>,
     ) -> String {
         draft.has_commands = true;
         self.report_risks();
-
         let line = wrap_in_shell(self.statement.peek(1));
-        // The script's own account comes first, then `script_user`, and then the default user if that exists.
-        let default_account = match draft.environment.group_of(DEFAULT_USER) {
-            Some(_) => vec![DEFAULT_USER.to_owned()],
-            None => Vec::new(),
-        };
+
+        // Without an account of its own, a script runs as the global `script_user USER [GROUP]`, or else as
+        // keepalived's default user if that exists.
+        let has_default_user = draft.environment.group_of(DEFAULT_USER).is_some();
+        let default_account =
+            if has_default_user { vec![DEFAULT_USER.to_owned()] } else { Vec::new() };
         let global_account = match context.globals.script_user {
             Some(directive) => &directive.words[1..],
             None => &default_account[..],
         };
-        let account = if account.is_empty() { global_account } else { account };
+        let account = if own_account.is_empty() { global_account } else { own_account };
+
         self.wrap_in_setpriv(line, account, draft)
     }
 
@@ -168,7 +172,8 @@ impl<'a> Script<'a> {
         }
     }
 
-    /// Makes a command line run as the user and optional group in `account`, unless that is empty or root.
+    /// Makes a command line run as `account`, which is `[USER]` or `[USER, GROUP]`, unless that is empty or root. Warns
+    /// if the user does not exist on this host.
     fn wrap_in_setpriv(&self, line: String, account: &[String], draft: &Draft<'_>) -> String {
         let Some(user) = account.first().filter(|user| *user != "root") else { return line };
 
@@ -180,31 +185,48 @@ impl<'a> Script<'a> {
             ));
         }
 
-        let group = account.get(1).or(primary_group.as_ref()).unwrap_or(user);
+        // If no group is known, assume one with the user's name.
+        let explicit_group = account.get(1);
+        let group = explicit_group.or(primary_group.as_ref()).unwrap_or(user);
         let setpriv =
             shell_words::join(["setpriv", "--reuid", user, "--regid", group, "--init-groups"]);
         format!("{setpriv} {line}")
     }
 }
 
-/// Adds a shell to a command line that needs one, because keepalived 1 ran scripts in a shell.
+/// Splits a shell command at blanks, quotes and parentheses, and reduces each path to its last component.
+fn command_words(command: &str) -> Vec<&str> {
+    command
+        .split(|c: char| c.is_whitespace() || "`'\"()".contains(c))
+        .filter_map(|word| word.rsplit('/').next())
+        .filter(|word| !word.is_empty())
+        .collect()
+}
+
+/// Whether `word` is the daemon's name, its systemd unit or its PID file.
+fn is_name_of_daemon(word: &str, daemon: &str) -> bool {
+    matches!(word.strip_prefix(daemon), Some("" | ".service" | ".pid"))
+}
+
+/// Wraps a command line that uses shell syntax in `sh -c` or `bash -c`, unless it starts a shell already. keepalived 1
+/// ran scripts in a shell, but kube-vip does not.
 fn wrap_in_shell(text: &str) -> String {
-    let has_shell = text.split_whitespace().nth(1) == Some("-c") && text.contains("sh -c");
-    let is_bash = text.contains("[[") || text.contains("/dev/tcp") || text.contains("&>");
-    let needs_shell = is_bash
+    let already_runs_shell = text.split_whitespace().nth(1) == Some("-c") && text.contains("sh -c");
+    let needs_bash = text.contains("[[") || text.contains("/dev/tcp") || text.contains("&>");
+    let needs_shell = needs_bash
         || text.contains(['|', ';', '<', '>', '`', '$'])
         || text.contains("&&")
         || text.starts_with("exit ");
-    if has_shell || !needs_shell {
+    if already_runs_shell || !needs_shell {
         return text.to_owned();
     }
 
-    let shell = if is_bash { "bash" } else { "sh" };
+    let shell = if needs_bash { "bash" } else { "sh" };
     shell_words::join([shell, "-c", text])
 }
 
-/// The user and group of a block's `user` directive.
-pub(super) fn account(block: &Statement) -> &[String] {
+/// The words after a block's `user` directive, `USER [GROUP]`, which it marks as imported. Empty if there is none.
+pub(super) fn take_account(block: &Statement) -> &[String] {
     let Some(directive) = block.take_child("user") else { return &[] };
     directive.mark_imported();
     &directive.words[1..]

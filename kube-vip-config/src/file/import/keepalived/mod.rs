@@ -49,7 +49,7 @@ impl<'a> Instances<'a> {
             }
         }
 
-        // Outside a block, a single word configures nothing.
+        // A single word at the top level, without a block, configures nothing, so it is not reported as unknown.
         for statement in file {
             if statement.words.len() == 1 && statement.children.is_empty() {
                 statement.ignore();
@@ -58,13 +58,15 @@ impl<'a> Instances<'a> {
         Ok(Self { file, globals, groups })
     }
 
-    /// Completes the groups with their scripts, and converts the virtual servers.
+    /// Adds the VRRP groups to the draft, each completed with its instance's scripts, and converts keepalived's virtual
+    /// servers. `haproxy` tells whether kube-vip replaces HAProxy, which some scripts check.
     pub(super) fn convert(self, haproxy: &HaproxyOutcome, draft: &mut Draft<'a>) -> Result<()> {
         let context = Context { file: self.file, globals: &self.globals, haproxy };
         for (instance, group) in self.groups {
+            // Each instance searches the whole file for the definitions of its scripts.
             draft.count_toward_limit(instance, self.file.len())?;
             let group = scripts::add_to(group, instance, context, draft)?;
-            draft.groups.push(group.node());
+            draft.groups.push(group.into_node());
         }
 
         for statement in self.file {
@@ -78,22 +80,24 @@ impl<'a> Instances<'a> {
 
 /// Finds the top-level block `KEYWORD NAME`. Marks its first line as imported, so that it is not reported as unused.
 fn take_definition<'a>(file: &'a [Statement], keyword: &str, name: &str) -> Option<&'a Statement> {
-    let block = file.iter().find(|block| block.peek(1) == name && block.is(keyword))?;
+    let block = file.iter().find(|block| block.name() == name && block.is(keyword))?;
     block.mark_imported();
     Some(block)
 }
 
-/// A directive that is on unless its value says otherwise.
-fn switch(block: &Statement, keywords: &str) -> Option<bool> {
+/// Reads a block's boolean directive, which is on unless its value is `false`, `off` or `no`, and marks it as imported.
+/// Returns `None` if it is absent.
+fn take_switch(block: &Statement, keywords: &str) -> Option<bool> {
     block.take_child(keywords).map(|line| !matches!(line.take_word(1), Ok("false" | "off" | "no")))
 }
 
-/// Reads a block's directive `KEYWORD SECONDS`, which may have a fraction. Returns `None` if it is absent.
-fn seconds(block: &Statement, keyword: &str) -> Result<Option<Duration>> {
+/// Reads a block's directive `KEYWORD SECONDS`, which may have a fraction, and marks it as imported. Returns `None` if
+/// it is absent.
+fn take_seconds(block: &Statement, keyword: &str) -> Result<Option<Duration>> {
     let Some(line) = block.take_child(keyword) else { return Ok(None) };
     line.mark_imported();
 
-    let duration =
-        Duration::try_from_secs_f64(line.parse(1)?).map_err(|_| line.error("invalid duration"))?;
+    let duration = Duration::try_from_secs_f64(line.parse_word(1)?)
+        .map_err(|_| line.error("invalid duration"))?;
     Ok(Some(duration))
 }

@@ -14,15 +14,13 @@ use crate::text::yaml::Node;
 pub(super) fn convert(entry: &Statement, vip: IpAddr) -> Result<Option<Node>> {
     entry.mark_imported();
 
-    let mut route = Map::of(entry);
+    let mut route = Map::for_statement(entry);
     let mut has_destination = false;
     let mut words = entry.words.iter().map(String::as_str).peekable();
     while let Some(word) = words.next() {
         let precedes_number = words.peek().is_some_and(|next| next.parse::<u32>().is_ok());
-        let (address, _) = word.split_once('/').unwrap_or((word, ""));
-        let is_network = word == "default" || address.parse::<IpAddr>().is_ok();
-
         match word {
+            // `to` is optional before the destination, and `no_track` has no counterpart.
             "to" | "no_track" => {}
             "scope" | "proto" | "protocol" => {
                 // These are ignored, with their values.
@@ -32,7 +30,7 @@ pub(super) fn convert(entry: &Statement, vip: IpAddr) -> Result<Option<Node>> {
             "dev" | "oif" => route = route.text("interface", words.next()),
             "src" => route = route.text("source", words.next()),
             "metric" | "table" if precedes_number => route = route.text(word, words.next()),
-            _ if is_network && !has_destination => {
+            _ if !has_destination && is_destination(word) => {
                 route = route.text("to", Some(word));
                 has_destination = true;
             }
@@ -42,5 +40,11 @@ pub(super) fn convert(entry: &Statement, vip: IpAddr) -> Result<Option<Node>> {
             }
         }
     }
-    Ok(Some(route.text("vip", Some(vip)).node()))
+    Ok(Some(route.text("vip", Some(vip)).into_node()))
+}
+
+/// Whether a word is `default`, or an address with or without a prefix length.
+fn is_destination(word: &str) -> bool {
+    let (address, _prefix_length) = word.split_once('/').unwrap_or((word, ""));
+    word == "default" || address.parse::<IpAddr>().is_ok()
 }

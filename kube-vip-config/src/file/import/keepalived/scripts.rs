@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::command::{Script, account};
-use super::{Context, seconds, switch, take_definition};
+use super::command::{Script, take_account};
+use super::{Context, take_definition, take_seconds, take_switch};
 use crate::file::import::draft::Draft;
 use crate::file::import::haproxy::HaproxyOutcome;
 use crate::file::import::map::Map;
@@ -58,7 +58,7 @@ impl<'a> SyncGroup<'a> {
     /// Reads the names of the instances in a `vrrp_sync_group` block.
     fn read(block: &'a Statement) -> Self {
         let mut members = Vec::new();
-        for entry in block.entries("group") {
+        for entry in block.take_entries("group") {
             entry.mark_imported();
             members.extend_from_slice(&entry.words);
         }
@@ -74,47 +74,39 @@ impl<'a> SyncGroup<'a> {
     }
 }
 
-/// Adds an instance's priority, sync group, trackers and notify scripts to its group.
+/// Adds the priority, sync group, trackers and notify scripts of a keepalived `vrrp_instance` to its VRRP `group`.
 pub(super) fn add_to(
     group: Map,
     instance: &Statement,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Map> {
-    let sync_group = SyncGroup::find(context.file, instance.peek(1));
-    let uses_weights = sync_group.as_ref().is_none_or(SyncGroup::uses_weights);
-
-    let mut trackers =
-        Trackers { context, entries: Vec::new(), omitted_weights: 0, has_haproxy: false };
-    trackers.add(instance, uses_weights, draft)?;
-    if let Some(sync_group) = &sync_group {
-        // The sync group's own trackers always keep their weights.
-        let uses_weights = true;
-        trackers.add(sync_group.block, uses_weights, draft)?;
-    }
-    // While HAProxy serves the ports, the VIP must leave a host on which it has stopped.
-    if matches!(context.haproxy, HaproxyOutcome::Kept(_)) && !trackers.has_haproxy {
-        trackers
-            .entries
-            .push(Map::default().text("process", Some("haproxy")).number("fall", Some(3)));
-    }
-
-    // The weights of omitted checks raise the priority, but never to that of the address owner.
-    let configured = i32::from(instance.value::<u8>("priority")?.unwrap_or(DEFAULT_PRIORITY));
-    let max_priority = configured.max(MAX_BACKUP_PRIORITY);
-    let priority = (configured + trackers.omitted_weights).min(max_priority);
+    let sync_group = SyncGroup::find(context.file, instance.name());
+    let trackers = Trackers::read(instance, sync_group.as_ref(), context, draft)?;
 
     let group = group
-        .number("priority", Some(priority))
-        .text("syncGroup", sync_group.as_ref().map(|sync_group| sync_group.block.peek(1)))
-        .list("track", trackers.entries.into_iter().map(Map::node));
+        .number("priority", Some(priority(instance, trackers.omitted_weight_sum)?))
+        .text("syncGroup", sync_group.as_ref().map(|sync_group| sync_group.block.name()))
+        .list("track", trackers.entries.into_iter().map(Map::into_node));
 
-    // A sync group's scripts run once, with its first member.
-    let led_group = sync_group.filter(|sync_group| sync_group.members[0] == instance.peek(1));
-    add_notify_keys(group, instance, led_group.map(|sync_group| sync_group.block), context, draft)
+    // A sync group's notify scripts must run only once, so only its first member gets them.
+    let sync_group_block = match sync_group {
+        Some(SyncGroup { block, members }) if members[0] == instance.name() => Some(block),
+        _ => None,
+    };
+    add_notify_keys(group, instance, sync_group_block, context, draft)
 }
 
-/// Adds the notify scripts of an instance, and those of the sync group that it is the first member of.
+/// Reads a `vrrp_instance`'s priority, and adds the weights of its omitted checks, which count as always passing. They
+/// never raise it to 255, which VRRP reserves for the owner of the addresses.
+fn priority(instance: &Statement, omitted_weight_sum: i32) -> Result<i32> {
+    let configured = i32::from(instance.take_value::<u8>("priority")?.unwrap_or(DEFAULT_PRIORITY));
+    let max_priority = configured.max(MAX_BACKUP_PRIORITY);
+    Ok((configured + omitted_weight_sum).min(max_priority))
+}
+
+/// Adds the notify scripts of a keepalived `vrrp_instance`, which run when its state changes, to its VRRP `group`. The
+/// scripts of `sync_group`, if given, run after the instance's own.
 fn add_notify_keys(
     mut group: Map,
     instance: &Statement,
@@ -122,28 +114,42 @@ fn add_notify_keys(
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Map> {
-    let mut has_notify = false;
+    let mut has_commands = false;
     for (keyword, key) in NOTIFY_KEYS {
-        let mut lines = Vec::from_iter(notify(instance, keyword, context, draft)?);
-        if let Some(sync_group) = sync_group
-            && let Some(state) = keyword.strip_prefix("notify_")
-        {
-            lines.extend(notify(sync_group, keyword, context, draft)?);
-            // A sync group's general script runs for each state, with keepalived's four arguments.
-            if let Some(line) = notify(sync_group, "notify", context, draft)? {
-                let arguments =
-                    shell_words::join(["GROUP", sync_group.peek(1), &state.to_uppercase(), "0"]);
-                lines.push(format!("{line} {arguments}"));
-            }
+        let mut commands = Vec::from_iter(convert_notify(instance, keyword, context, draft)?);
+        if let Some(sync_group) = sync_group {
+            commands.extend(sync_group_commands(sync_group, keyword, context, draft)?);
         }
 
-        has_notify |= !lines.is_empty();
-        group = group.texts(key, lines);
+        has_commands |= !commands.is_empty();
+        group = group.texts(key, commands);
     }
-    Ok(group.text("notifyTimeout", has_notify.then_some("none")))
+
+    // Unlike kube-vip by default, keepalived does not limit how long these scripts run.
+    Ok(group.text("notifyTimeout", has_commands.then_some("none")))
 }
 
-/// How many checks of a process must fail to last for `delay` after the first.
+/// The commands that a `vrrp_sync_group` runs on entering the state of `keyword`, such as `notify_master`: the script
+/// for that state, and then its general `notify` script. Returns none for the keyword `notify` itself.
+fn sync_group_commands(
+    sync_group: &Statement,
+    keyword: &str,
+    context: Context<'_>,
+    draft: &mut Draft<'_>,
+) -> Result<Vec<String>> {
+    let Some(state) = keyword.strip_prefix("notify_") else { return Ok(Vec::new()) };
+    let mut commands = Vec::from_iter(convert_notify(sync_group, keyword, context, draft)?);
+
+    if let Some(general_command) = convert_notify(sync_group, "notify", context, draft)? {
+        // keepalived's arguments are the kind of block, its name, the new state and the priority.
+        let arguments = shell_words::join(["GROUP", sync_group.name(), &state.to_uppercase(), "0"]);
+        commands.push(format!("{general_command} {arguments}"));
+    }
+    Ok(commands)
+}
+
+/// Converts keepalived's `delay` before a missing process counts as failed to `fall`, the number of failed checks: the
+/// first one, and those that fit into the delay after it.
 fn fall_for_delay(delay: Duration) -> u8 {
     let further_checks = (delay.as_millis() / PROCESS_PERIOD_MS).min(MAX_FALL - 1);
     further_checks as u8 + 1
@@ -151,7 +157,7 @@ fn fall_for_delay(delay: Duration) -> u8 {
 
 /// Converts a block's notify directive `keyword` to a command line, and warns if the script involves an HAProxy that
 /// kube-vip replaces. Returns `None` if there is no such directive, or if it only controls that HAProxy.
-fn notify(
+fn convert_notify(
     block: &Statement,
     keyword: &str,
     context: Context<'_>,
@@ -162,16 +168,15 @@ fn notify(
     statement.mark_imported();
 
     if script.needs_haproxy(context.haproxy) {
-        let line = statement.peek(1);
-        let is_one_command = line.contains("haproxy") && !line.contains(['&', ';', '|']);
-        let calls_init =
-            ["systemctl ", "service ", "/etc/init.d/"].iter().any(|command| line.contains(command));
-        if is_one_command && calls_init {
+        let command_line = statement.peek(1);
+        if only_controls_haproxy_service(command_line) {
             statement.omit(Level::Different, "omitted, because it controls HAProxy");
             return Ok(None);
         }
 
-        if script.acts_on("haproxy", &["start", "restart", "-f"]) {
+        // `haproxy -f FILE` starts it directly.
+        let starts_haproxy = script.acts_on("haproxy", &["start", "restart", "-f"]);
+        if starts_haproxy {
             statement.report_breaking(
                 "it starts HAProxy, whose ports kube-vip takes; remove that from the script",
             );
@@ -182,86 +187,119 @@ fn notify(
 
     // The words are `KEYWORD SCRIPT [USER [GROUP]]`.
     let user_and_group = &statement.words[2..];
-    Ok(Some(script.command(user_and_group, context, draft)))
+    Ok(Some(script.convert(user_and_group, context, draft)))
 }
 
+/// Whether a command line is a single call of the init system that names HAProxy, such as `systemctl reload haproxy`.
+fn only_controls_haproxy_service(command_line: &str) -> bool {
+    const INIT_COMMANDS: [&str; 3] = ["systemctl ", "service ", "/etc/init.d/"];
+
+    let is_single_command = !command_line.contains(['&', ';', '|']);
+    let calls_init = INIT_COMMANDS.iter().any(|command| command_line.contains(command));
+    is_single_command && calls_init && command_line.contains("haproxy")
+}
+
+/// The converted checks whose results change a VRRP group's priority or state.
 struct Trackers<'a> {
     context: Context<'a>,
     /// The entries of the group's `track` list.
     entries: Vec<Map>,
     /// The positive weights of omitted checks of HAProxy. Hosts that still run keepalived have them too.
-    omitted_weights: i32,
-    has_haproxy: bool,
+    omitted_weight_sum: i32,
+    tracks_haproxy: bool,
 }
 
-impl Trackers<'_> {
-    /// Adds the interfaces, scripts and processes that a block tracks.
-    ///
-    /// Without `uses_weights`, as in a sync group, keepalived drops weighted scripts and the weights of interfaces.
-    fn add(&mut self, block: &Statement, uses_weights: bool, draft: &mut Draft<'_>) -> Result<()> {
-        for entry in block.entries("track_interface") {
-            let weight = read_weight(entry)?;
-            let weight = if uses_weights { weight } else { None };
-            self.entries.push(
-                Map::of(entry)
-                    .text("interface", Some(entry.take_word(0)?))
-                    .number("weight", weight),
-            );
+impl<'a> Trackers<'a> {
+    /// Converts what a keepalived `vrrp_instance` and its sync group track. If HAProxy keeps running and nothing checks
+    /// it, a tracker for its process is added.
+    fn read(
+        instance: &Statement,
+        sync_group: Option<&SyncGroup<'_>>,
+        context: Context<'a>,
+        draft: &mut Draft<'_>,
+    ) -> Result<Self> {
+        let mut trackers =
+            Self { context, entries: Vec::new(), omitted_weight_sum: 0, tracks_haproxy: false };
+
+        let instance_uses_weights = sync_group.is_none_or(SyncGroup::uses_weights);
+        trackers.add(instance, instance_uses_weights, draft)?;
+        if let Some(sync_group) = sync_group {
+            // The sync group's own trackers always keep their weights.
+            let uses_weights = true;
+            trackers.add(sync_group.block, uses_weights, draft)?;
         }
 
-        for (list, kind) in
-            [("track_script", "vrrp_script"), ("track_process", "vrrp_track_process")]
-        {
-            for entry in block.entries(list) {
-                self.add_check(entry, kind, uses_weights, draft)?;
-            }
+        // While HAProxy serves the ports, the VIP must leave a host on which it has stopped.
+        if matches!(context.haproxy, HaproxyOutcome::Kept(_)) && !trackers.tracks_haproxy {
+            let tracker = Map::default().text("process", Some("haproxy")).number("fall", Some(3));
+            trackers.entries.push(tracker);
+        }
+        Ok(trackers)
+    }
+
+    /// Adds a tracker for each interface, script and process that a keepalived instance or sync group tracks.
+    ///
+    /// Without `uses_weights`, as for a member of a sync group, interfaces lose their weights and weighted checks are
+    /// omitted, as in keepalived.
+    fn add(&mut self, block: &Statement, uses_weights: bool, draft: &mut Draft<'_>) -> Result<()> {
+        for entry in block.take_entries("track_interface") {
+            let configured_weight = read_weight(entry)?;
+            let weight = if uses_weights { configured_weight } else { None };
+            let interface = entry.take_word(0)?;
+            let tracker = Map::for_statement(entry)
+                .text("interface", Some(interface))
+                .number("weight", weight);
+            self.entries.push(tracker);
+        }
+
+        for entry in block.take_entries("track_script") {
+            self.add_check(entry, "vrrp_script", uses_weights, draft)?;
+        }
+        for entry in block.take_entries("track_process") {
+            self.add_check(entry, "vrrp_track_process", uses_weights, draft)?;
         }
         Ok(())
     }
 
-    /// Adds a tracker for an entry of keepalived's `track_script` or `track_process`. `kind` is the keyword of the
-    /// block that defines it. Without `uses_weights`, as in a sync group, a weighted check is omitted.
+    /// Adds a tracker for an `entry` of keepalived's `track_script` or `track_process`, which names a top-level block
+    /// with `definition_keyword`. The entry is omitted if there is no such block, if it has a weight although
+    /// `uses_weights` is false, or if it checks an HAProxy that kube-vip replaces.
     fn add_check(
         &mut self,
         entry: &Statement,
-        kind: &str,
+        definition_keyword: &str,
         uses_weights: bool,
         draft: &mut Draft<'_>,
     ) -> Result<()> {
-        let Some(definition) = take_definition(self.context.file, kind, entry.take_word(0)?) else {
-            entry.omit(
-                Level::Different,
-                format!("there is no {kind} of this name, so nothing is tracked"),
-            );
+        let name = entry.take_word(0)?;
+        let Some(definition) = take_definition(self.context.file, definition_keyword, name) else {
+            let reason =
+                format!("there is no {definition_keyword} of this name, so nothing is tracked");
+            entry.omit(Level::Different, reason);
             return Ok(());
         };
 
-        let default_weight = match definition.take_child("weight") {
-            Some(line) => read_weight(line)?,
-            None => None,
-        };
-        let weight = read_weight(entry)?.or(default_weight).filter(|weight| *weight != 0);
-        // There is no tracker for a check of HAProxy if kube-vip replaces that.
-        let tracker = match kind {
+        let weight = effective_weight(entry, definition)?;
+        let tracker = match definition_keyword {
             "vrrp_script" => self.convert_script(definition, draft)?,
             _ => self.convert_process(definition)?,
         };
 
         if weight.is_some() && !uses_weights {
-            entry.omit(
-                Level::Different,
-                "omitted, because keepalived too ignores a weighted check in a sync group",
-            );
+            let reason = "omitted, because keepalived too ignores a weighted check in a sync group";
+            entry.omit(Level::Different, reason);
         } else if let Some(tracker) = tracker {
-            self.entries.push(tracker.text("name", Some(entry.peek(0))).number("weight", weight));
+            self.entries.push(tracker.text("name", Some(name)).number("weight", weight));
         } else {
-            // The omitted check counts as always passing, so a positive weight is added to the priority for good.
-            self.omitted_weights += i32::from(weight.unwrap_or(0).max(0));
+            // The check of a replaced HAProxy counts as always passing, so a positive weight always raises the
+            // priority.
+            self.omitted_weight_sum += i32::from(weight.unwrap_or(0).max(0));
         }
         Ok(())
     }
 
-    /// Converts a `vrrp_script` to a tracker; `None` if it checks an HAProxy that kube-vip replaces.
+    /// Converts keepalived's `vrrp_script` block to a tracker, and records whether it mentions HAProxy. Returns `None`
+    /// if it checks an HAProxy that kube-vip replaces.
     fn convert_script(
         &mut self,
         definition: &Statement,
@@ -270,11 +308,12 @@ impl Trackers<'_> {
         let statement =
             definition.take_child("script").ok_or_else(|| definition.error("missing `script`"))?;
         let script = Script::read(statement, draft)?;
-        let account = account(definition);
-        self.has_haproxy |= script.names_haproxy();
+        let command_line = statement.peek(1);
+        let account = take_account(definition);
+        self.tracks_haproxy |= script.names_haproxy();
 
         if script.needs_haproxy(self.context.haproxy) {
-            omit_haproxy_check(definition, statement.peek(1));
+            omit_haproxy_check(definition, command_line);
             return Ok(None);
         }
         if script.looks_for_listener(self.context.haproxy) {
@@ -284,23 +323,25 @@ impl Trackers<'_> {
             );
         }
 
-        let map = match bash_connect(statement.peek(1)) {
-            Some((address, port)) => {
-                Map::of(statement).text("address", Some(address)).number("port", Some(port))
-            }
-            None => Map::of(statement)
-                .text("command", Some(script.command(account, self.context, draft))),
+        // A script that only opens a TCP connection becomes a TCP check.
+        let map = match parse_bash_tcp_connect(command_line) {
+            Some((address, port)) => Map::for_statement(statement)
+                .text("address", Some(address))
+                .number("port", Some(port)),
+            None => Map::for_statement(statement)
+                .text("command", Some(script.convert(account, self.context, draft))),
         };
         add_timing(map, definition).map(Some)
     }
 
-    /// Converts a `vrrp_track_process` to a tracker; `None` if it tracks an HAProxy that kube-vip replaces.
+    /// Converts keepalived's `vrrp_track_process` block to a tracker, and records whether the process is HAProxy.
+    /// Returns `None` if it is an HAProxy that kube-vip replaces.
     fn convert_process(&mut self, definition: &Statement) -> Result<Option<Map>> {
         let statement = definition
             .take_child("process")
             .ok_or_else(|| definition.error("missing `process`"))?;
         let is_haproxy = statement.take_word(1)?.contains("haproxy");
-        self.has_haproxy |= is_haproxy;
+        self.tracks_haproxy |= is_haproxy;
         if is_haproxy && matches!(self.context.haproxy, HaproxyOutcome::Replaced(_)) {
             definition.ignore();
             return Ok(None);
@@ -308,13 +349,19 @@ impl Trackers<'_> {
 
         statement.mark_imported();
         // These directives need no counterpart. Looking them up marks them as imported.
-        switch(definition, "full_command");
+        take_switch(definition, "full_command");
         definition.take_child("param_match initial|param_match exact");
 
-        let fall = seconds(definition, "delay|terminate_delay")?.map(fall_for_delay);
+        let fall = take_seconds(definition, "delay|terminate_delay")?.map(fall_for_delay);
+        // The words are `process NAME [ARGUMENT…]`, and `quorum` is the number of such processes that must run.
+        let process = statement.words[1..].join(" ");
+        let count = definition.take_value::<u32>("quorum")?;
 
-        let map = Map::of(statement).text("process", Some(statement.words[1..].join(" ")));
-        Ok(Some(map.number("count", definition.value::<u32>("quorum")?).number("fall", fall)))
+        let tracker = Map::for_statement(statement)
+            .text("process", Some(process))
+            .number("count", count)
+            .number("fall", fall);
+        Ok(Some(tracker))
     }
 }
 
@@ -330,18 +377,32 @@ fn omit_haproxy_check(definition: &Statement, command: &str) {
 
 /// Adds the period, timeout and thresholds of a `vrrp_script`, with keepalived's defaults.
 fn add_timing(map: Map, definition: &Statement) -> Result<Map> {
-    let map = map
-        .duration("period", seconds(definition, "interval")?.or(Some(Duration::from_secs(1))))
-        .duration("timeout", seconds(definition, "timeout")?.filter(|timeout| !timeout.is_zero()))
-        .number("fall", definition.value::<u32>("fall")?.or(Some(1)))
-        .number("rise", definition.value::<u32>("rise")?.or(Some(1)));
-    Ok(map)
+    let period = take_seconds(definition, "interval")?.unwrap_or(Duration::from_secs(1));
+    let timeout = take_seconds(definition, "timeout")?.filter(|timeout| !timeout.is_zero());
+    let fall = definition.take_value::<u32>("fall")?.unwrap_or(1);
+    let rise = definition.take_value::<u32>("rise")?.unwrap_or(1);
+
+    Ok(map
+        .duration("period", Some(period))
+        .duration("timeout", timeout)
+        .number("fall", Some(fall))
+        .number("rise", Some(rise)))
 }
 
 /// Recognises Bash's `</dev/tcp/ADDRESS/PORT`.
-fn bash_connect(script: &str) -> Option<(IpAddr, u16)> {
+fn parse_bash_tcp_connect(script: &str) -> Option<(IpAddr, u16)> {
     let (address, port) = script.strip_prefix("</dev/tcp/")?.split_once('/')?;
     Some((address.parse().ok()?, port.parse().ok()?))
+}
+
+/// The weight of a tracked script or process: that of its `entry` in the instance's list, or else that of its
+/// `definition`. A weight of 0 means none.
+fn effective_weight(entry: &Statement, definition: &Statement) -> Result<Option<i16>> {
+    let default_weight = match definition.take_child("weight") {
+        Some(line) => read_weight(line)?,
+        None => None,
+    };
+    Ok(read_weight(entry)?.or(default_weight).filter(|weight| *weight != 0))
 }
 
 /// Reads the `weight N` option of a keepalived tracker, and warns about `reverse`, which kube-vip lacks.
@@ -349,5 +410,5 @@ fn read_weight(statement: &Statement) -> Result<Option<i16>> {
     if statement.take_option(1, "reverse").is_some() {
         statement.report_breaking("`reverse` is not supported; invert the check");
     }
-    statement.argument(0, "weight")
+    statement.take_option_value(0, "weight")
 }

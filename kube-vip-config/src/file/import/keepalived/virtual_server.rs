@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::{Context, checks, seconds, take_definition};
+use super::{Context, checks, take_definition, take_seconds};
 use crate::file::import::balancer::{Balancer, Server, check_server_count};
 use crate::file::import::draft::Draft;
 use crate::file::import::map::Map;
 use crate::file::import::messages::Level;
 use crate::file::import::statement::Statement;
 
-/// Adds a load balancer to the draft for each port of a `virtual_server`.
+/// Adds a load balancer to the draft for each port of keepalived's `virtual_server` block. If it has no usable address
+/// and port, the block is omitted.
 pub(super) fn convert<'a>(
     block: &'a Statement,
     context: Context<'_>,
@@ -21,48 +22,63 @@ pub(super) fn convert<'a>(
 ) -> Result<()> {
     let vips_by_port = read_vips_by_port(block, context, draft)?;
     if vips_by_port.is_empty() {
-        block.skipped.set(true);
+        // Unlike `omit`, this keeps the notes that say why the addresses are unusable.
+        block.is_omitted.set(true);
         return Ok(());
     }
 
     let settings = Settings::read(block)?;
     block.report_difference("a backend without kube-vip is reached at its own address, and sees this host as its client");
 
-    let server_count = block.all("real_server").count();
+    let server_count = block.take_children("real_server").count();
     check_server_count(block, server_count)?;
 
     for (port, vips) in vips_by_port {
         draft.count_toward_limit(block, block.cost())?;
         draft.count_lookups_toward_limit(block, server_count, block.children.len())?;
 
-        let mut servers = Vec::new();
-        for statement in block.all("real_server").chain(block.take_child("sorry_server")) {
-            servers.push(server(statement, block, port, settings.keeps_port, context, draft)?);
-        }
-
-        let counts_connections = apply_scheduler(block, &settings.scheduler, &mut servers);
-        // Only the TCP proxy can choose by open connections. It cannot be used if a server may run on this host at
-        // the same port, because both would have to listen there.
-        let needs_proxy = counts_connections
-            && settings.protocol == "tcp"
-            && !servers.iter().any(|server| may_listen_locally(server, port, draft));
-        if needs_proxy {
-            block.report_difference("uses the TCP proxy, to choose by open connections");
-        } else if counts_connections {
-            block.report_difference("connections are spread by weight, and not counted");
-        }
-
-        let map = settings.map(block, port, &vips, needs_proxy.then_some("leastconn"));
-        draft.balancers.push(Balancer { map, vips, servers, needs_proxy, ..Balancer::default() });
+        let balancer = balancer_for_port(block, &settings, port, vips, context, draft)?;
+        draft.balancers.push(balancer);
     }
     Ok(())
+}
+
+/// Builds the load balancer for one port of keepalived's `virtual_server` block. It uses the TCP proxy only if the
+/// scheduler chooses servers by their open connections, which the kernel's balancer cannot do.
+fn balancer_for_port<'a>(
+    block: &'a Statement,
+    settings: &Settings,
+    port: u16,
+    vips: Vec<IpAddr>,
+    context: Context<'_>,
+    draft: &mut Draft<'_>,
+) -> Result<Balancer<'a>> {
+    let mut servers = Vec::new();
+    for line in block.take_children("real_server").chain(block.take_child("sorry_server")) {
+        servers.push(convert_server(line, block, port, settings.keeps_port, context, draft)?);
+    }
+    apply_scheduler(block, &settings.scheduler, &mut servers);
+
+    // The proxy cannot be used if a server may run on this host at the same port, because both would listen there.
+    let counts_connections = chooses_by_open_connections(&settings.scheduler, &servers);
+    let needs_proxy = counts_connections
+        && settings.protocol == "tcp"
+        && !servers.iter().any(|server| may_listen_locally(server, port, draft));
+    if needs_proxy {
+        block.report_difference("uses the TCP proxy, to choose by open connections");
+    } else if counts_connections {
+        block.report_difference("connections are spread by weight, and not counted");
+    }
+
+    let map = settings.balancer_keys(block, port, &vips, needs_proxy.then_some("leastconn"));
+    Ok(Balancer { map, vips, servers, needs_proxy, ..Balancer::default() })
 }
 
 /// What all ports of a `virtual_server` share.
 struct Settings {
     protocol: String,
-    /// The value of `persistence_timeout`.
-    affinity: Option<Duration>,
+    /// For how long a client keeps its server.
+    persistence_timeout: Option<Duration>,
     scheduler: String,
     /// The scheduler itself keeps a client on one server.
     hashes_clients: bool,
@@ -74,10 +90,11 @@ impl Settings {
     /// Reads the settings that all ports of a keepalived `virtual_server` share: protocol, persistence, IPVS scheduler
     /// and forwarding method.
     fn read(block: &Statement) -> Result<Self> {
-        let protocol =
-            block.value::<String>("protocol")?.map_or("tcp".to_owned(), |name| name.to_lowercase());
-        let affinity = persistence_timeout(block)?;
-        let scheduler = block.value("lb_algo|lvs_sched")?.unwrap_or("wlc".to_owned());
+        let protocol = block
+            .take_value::<String>("protocol")?
+            .map_or("tcp".to_owned(), |name| name.to_lowercase());
+        let persistence_timeout = persistence_timeout(block)?;
+        let scheduler = block.take_value("lb_algo|lvs_sched")?.unwrap_or("wlc".to_owned());
 
         // Source and Maglev hashing keep a client on one server, unless they hash its port too.
         let hashes_port = block.take_child("sh-port|mh-port").is_some();
@@ -85,16 +102,24 @@ impl Settings {
 
         // Direct routing and tunnels cannot change the port.
         let keeps_port =
-            block.value::<String>("lb_kind|lvs_method")?.is_some_and(|method| method != "NAT");
-        Ok(Self { protocol, affinity, scheduler, hashes_clients, keeps_port })
+            block.take_value::<String>("lb_kind|lvs_method")?.is_some_and(|method| method != "NAT");
+        Ok(Self { protocol, persistence_timeout, scheduler, hashes_clients, keeps_port })
     }
 
-    /// The keys of one port's load balancer, other than its addresses and servers.
-    fn map(&self, block: &Statement, port: u16, vips: &[IpAddr], algorithm: Option<&str>) -> Map {
+    /// Builds the YAML keys of the load balancer for one port of the `virtual_server` `block`, other than its addresses
+    /// and servers. It is named after its protocol, first VIP and port.
+    fn balancer_keys(
+        &self,
+        block: &Statement,
+        port: u16,
+        vips: &[IpAddr],
+        algorithm: Option<&str>,
+    ) -> Map {
         let protocol = &self.protocol;
-        let has_affinity = self.affinity.is_some() || self.hashes_clients;
-        let affinity_timeout = self.affinity.map(|timeout| timeout.min(Duration::from_hours(24)));
-        Map::of(block)
+        let has_affinity = self.persistence_timeout.is_some() || self.hashes_clients;
+        let affinity_timeout =
+            self.persistence_timeout.map(|timeout| timeout.min(Duration::from_hours(24)));
+        Map::for_statement(block)
             .text("name", vips.first().map(|vip| format!("{protocol}-{vip}-{port}")))
             .text("type", Some(protocol))
             .number("port", Some(port))
@@ -113,24 +138,31 @@ fn persistence_timeout(block: &Statement) -> Result<Option<Duration>> {
     if directive.is_some_and(|line| line.peek(1).is_empty()) {
         return Ok(Some(DEFAULT_TIMEOUT));
     }
-    Ok(seconds(block, "persistence_timeout")?.filter(|timeout| !timeout.is_zero()))
+    Ok(take_seconds(block, "persistence_timeout")?.filter(|timeout| !timeout.is_zero()))
 }
 
+/// Whether a server may listen at `port` on this host: its address is a local one, or a name such as `localhost`.
 fn may_listen_locally(server: &Server<'_>, port: u16, draft: &Draft<'_>) -> bool {
-    server.port == Some(port)
-        && server.host.parse().ok().is_none_or(|address| draft.is_local(address))
+    if server.port != Some(port) {
+        return false;
+    }
+    match server.host.parse::<IpAddr>() {
+        Ok(address) => draft.is_local(address),
+        Err(_) => true,
+    }
 }
 
-/// Expresses an IPVS scheduler in weights and backups. Returns whether it chooses by open connections.
-fn apply_scheduler(block: &Statement, scheduler: &str, servers: &mut [Server<'_>]) -> bool {
+/// Changes the servers' weights and backups to imitate an IPVS scheduler. Warns at `block` about a scheduler that
+/// kube-vip cannot imitate.
+fn apply_scheduler(block: &Statement, scheduler: &str, servers: &mut [Server<'_>]) {
     match scheduler {
-        // These ignore weights, except for 0.
+        // Round robin and least connections ignore weights, except for 0.
         "rr" | "lc" => {
-            for server in servers.iter_mut() {
+            for server in servers {
                 server.weight = server.weight.min(1);
             }
         }
-        // Failover uses only the available server with the highest weight.
+        // Failover uses only the available server with the highest weight, so the others become its backups.
         "fo" => {
             servers.sort_by_key(|server| (server.is_backup, std::cmp::Reverse(server.weight)));
             for server in servers.iter_mut().skip(1) {
@@ -142,15 +174,19 @@ fn apply_scheduler(block: &Statement, scheduler: &str, servers: &mut [Server<'_>
         )),
         _ => {}
     }
+}
 
-    // keepalived replaces an unknown name with wlc, which counts connections.
+/// Whether an IPVS scheduler counts open connections, and has several regular servers to choose from.
+fn chooses_by_open_connections(scheduler: &str, servers: &[Server<'_>]) -> bool {
+    // An unknown name counts too, because keepalived replaces it with wlc (weighted least connections).
     let counts_connections = !["rr", "wrr", "sh", "mh"].contains(&scheduler);
     let has_choice = servers.iter().filter(|server| !server.is_backup).count() > 1;
     counts_connections && has_choice
 }
 
-/// Reads the addresses of a `virtual_server` or of its group, and groups them by port. Entries without a port, and
-/// addresses that are not VIPs, are left out with a warning.
+/// Reads the addresses of keepalived's `virtual_server` block or of its group, and groups them by port. If no
+/// `vrrp_instance` defines the VIPs, those that this host lacks are added to the draft as VIPs. Entries without a port,
+/// and addresses that are not VIPs, are left out with a warning.
 fn read_vips_by_port(
     block: &Statement,
     context: Context<'_>,
@@ -159,7 +195,9 @@ fn read_vips_by_port(
     let mut vips_by_port: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
     for Frontend { line, address_index } in frontends(block, context.file)? {
         let port_index = address_index + 1;
-        if line.peek(address_index) == "fwmark" || matches!(line.peek(port_index), "" | "0") {
+        let is_firewall_mark = line.peek(address_index) == "fwmark";
+        let lacks_port = matches!(line.peek(port_index), "" | "0");
+        if is_firewall_mark || lacks_port {
             line.omit(
                 Level::Breaking,
                 "only an address with a port can be balanced; add a load balancer for each port",
@@ -168,14 +206,14 @@ fn read_vips_by_port(
         }
 
         line.mark_imported();
-        let addresses = range(line.take_word(address_index)?)
+        let addresses = expand_address_range(line.take_word(address_index)?)
             .ok_or_else(|| line.error("expected an IP address, or a range of up to 256"))?;
         draft.count_toward_limit(line, addresses.len())?;
 
         for address in addresses {
             draft.add_vip_if_missing(line, address);
             if draft.vips.contains(&address) {
-                let port = line.parse(port_index)?;
+                let port = line.parse_word(port_index)?;
                 vips_by_port.entry(port).or_default().push(address);
             } else {
                 line.report_breaking(format!(
@@ -197,7 +235,7 @@ struct Frontend<'a> {
 /// The lines that give a `virtual_server`'s addresses and ports: the entries of the `virtual_server_group` that it
 /// names, or else its own first line.
 fn frontends<'a>(block: &'a Statement, file: &'a [Statement]) -> Result<Vec<Frontend<'a>>> {
-    let Some(name) = block.argument::<String>(1, "group")? else {
+    let Some(name) = block.take_option_value::<String>(1, "group")? else {
         return Ok(vec![Frontend { line: block, address_index: 1 }]);
     };
     let group = take_definition(file, "virtual_server_group", &name)
@@ -205,19 +243,25 @@ fn frontends<'a>(block: &'a Statement, file: &'a [Statement]) -> Result<Vec<Fron
     Ok(group.children.iter().map(|line| Frontend { line, address_index: 0 }).collect())
 }
 
-/// Converts `real_server ADDRESS [PORT]` or `sorry_server`. With `keeps_port`, it is reached at `front_port` in any case.
-fn server<'a>(
+/// Converts keepalived's `real_server ADDRESS [PORT]`, or a `sorry_server`, which is a backup. The server is reached at
+/// `frontend_port` if it names no port, or if `keeps_port` says that the forwarding method cannot change ports.
+fn convert_server<'a>(
     statement: &'a Statement,
-    service: &Statement,
-    front_port: u16,
+    virtual_server: &Statement,
+    frontend_port: u16,
     keeps_port: bool,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Server<'a>> {
-    let lacks_port = statement.take_word(2).unwrap_or("0") == "0";
-    let port = if lacks_port || keeps_port { front_port } else { statement.parse(2)? };
-    let address = SocketAddr::new(statement.parse(1)?, port);
-    // The agent puts the host's address in place of `localhost`.
+    const ADDRESS_INDEX: usize = 1;
+    const PORT_INDEX: usize = 2;
+
+    let lacks_port = statement.take_word(PORT_INDEX).unwrap_or("0") == "0";
+    let port =
+        if lacks_port || keeps_port { frontend_port } else { statement.parse_word(PORT_INDEX)? };
+    let address = SocketAddr::new(statement.parse_word(ADDRESS_INDEX)?, port);
+
+    // The kernel cannot forward to a loopback address. The agent replaces `localhost` with the host's own address.
     let host =
         if address.ip().is_loopback() { "localhost".to_owned() } else { address.ip().to_string() };
 
@@ -226,17 +270,19 @@ fn server<'a>(
         host,
         port: Some(port),
         max_connections: None,
-        weight: statement.value("weight")?.unwrap_or(1),
+        weight: statement.take_value("weight")?.unwrap_or(1),
         is_backup: statement.is("sorry_server"),
         keeps_clients: false,
-        check: checks::convert(statement, service, address, context, draft)?,
+        check: checks::convert(statement, virtual_server, address, context, draft)?,
     })
 }
 
 /// Expands a keepalived address range, such as `10.0.0.3-10` or `fd00::3-a`, or parses a single address. Returns `None`
 /// if it is invalid or has more than 256 addresses.
-fn range(text: &str) -> Option<Vec<IpAddr>> {
+fn expand_address_range(text: &str) -> Option<Vec<IpAddr>> {
     let Some((first, last)) = text.split_once('-') else { return Some(vec![text.parse().ok()?]) };
+
+    // Only the last number of the address varies: a decimal byte in IPv4, or a hexadecimal group in IPv6.
     let last_separator = first.rfind(['.', ':'])?;
     let (prefix, first) = first.split_at(last_separator + 1);
 
