@@ -54,7 +54,7 @@ enum TermSource {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tenure {
     pub(super) number: u64,
-    /// This host still holds the Lease. Tracked only for a guarded writer.
+    /// The tenure has begun and has not been withdrawn, but its term may have expired. Tracked only for a guarded writer.
     pub(super) is_active: bool,
     /// The kernel may answer for the Lease's VIPs.
     pub(super) are_vips_enabled: bool,
