@@ -169,9 +169,9 @@ fn apply_scheduler(block: &Statement, scheduler: &str, servers: &mut [Server<'_>
                 server.is_backup = true;
             }
         }
-        "dh" | "lblc" | "lblcr" | "ovf" => block.report_breaking(format!(
-            "{scheduler} is not supported, so connections are spread by weight"
-        )),
+        "dh" | "lblc" | "lblcr" | "ovf" => {
+            block.report_breaking(format!("{scheduler} is not supported, and is treated as wlc"));
+        }
         _ => {}
     }
 }
