@@ -317,7 +317,7 @@ fn adjust_peers_to_quorum(config: &mut Arc<Config>, member: &Member) {
 }
 
 /// The limits that apply after a reload asks for the `requested` ones. The eBPF maps keep their sizes until the next
-/// start, and programs that have been loaded with IPv6 keep it, so only IPv6 can change. It can be turned off again only while the loaded programs lack it.
+/// start, so only IPv6 can change. It can be turned off again only while the loaded programs lack it.
 fn limits_after_reload(state: &State, requested: &Limits) -> Limits {
     let current = &state.config.limits;
     let has_ipv6 = current.ipv6 && !state.lacks_ipv6();

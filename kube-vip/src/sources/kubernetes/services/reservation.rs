@@ -160,7 +160,7 @@ impl<'a> Builder<'a, '_> {
     }
 
     /// Returns whether kube-vip only announces the Service's addresses, and leaves the balancing to the service proxy.
-    /// Adds the reason to `conditions`, unless the user has asked for that with `announce-only`.
+    /// Unusable endpoints or a feature of the proxy add a reason to `conditions`; `announce-only` alone adds none.
     fn check_if_proxy_balances(
         &self,
         service: &Service,
