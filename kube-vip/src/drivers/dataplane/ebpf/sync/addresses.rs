@@ -65,11 +65,11 @@ impl VipInputs {
     }
 
     /// The value of [`Vip::owner`], which says whose ARP and neighbour discovery claims of the address the programs
-    /// accept: an index into `NODES`, [`ANYONE`], or [`NOBODY`].
+    /// accept: an index into `NODES`, [`ANYONE`], or [`UNKNOWN_OWNER`].
     fn owner_id(&self, vip: &plan::Vip) -> u32 {
         // A host's fixed address never moves. It belongs to this host if it is assigned here (`held`).
         if vip.host_address {
-            return if vip.held { THIS_NODE.into() } else { NOBODY };
+            return if vip.held { THIS_NODE.into() } else { UNKNOWN_OWNER };
         }
         // A routed VIP has no single owner, and a virtual MAC address does not show which other host has it.
         let is_owned_here = vip.grant.is_some();
@@ -79,9 +79,9 @@ impl VipInputs {
 
         let Some(owner) = vip.owner else {
             // No owner is known, but it may be a host that this one has never heard of.
-            return if self.unlisted_owners { ANYONE } else { NOBODY };
+            return if self.unlisted_owners { ANYONE } else { UNKNOWN_OWNER };
         };
-        // An owner has no id here until its MAC address is known. Until then, any peer is accepted.
+        // An owner has no id here until its MAC address is known. Until then, any host is accepted.
         let owner_id = self.owners.get(&owner).copied().flatten();
         owner_id.unwrap_or(ANYONE)
     }
@@ -104,8 +104,8 @@ struct VipChanges {
     unwanted: Vec<IpAddr>,
 }
 
-/// The value of [`Vip::owner`] with which the programs accept no host's claim of the address.
-const NOBODY: u32 = 0;
+/// The value of [`Vip::owner`] while no owner is known. The programs then accept the claims of peers only.
+const UNKNOWN_OWNER: u32 = 0;
 
 /// Marks an entry whose state is unknown after a failed batch. It differs from every desired value.
 const UNKNOWN_ENTRY: Vip = Vip { flags: u32::MAX, lease: NO_LEASE, owner: ANYONE };
@@ -357,7 +357,7 @@ impl MapSync {
                 return None;
             }
             // The address is no VIP, so it has no lease and no owner. `HELD` passes unbalanced packets to the kernel.
-            return Some(Vip { flags: HELD | local_flags, lease: NO_LEASE, owner: NOBODY });
+            return Some(Vip { flags: HELD | local_flags, lease: NO_LEASE, owner: UNKNOWN_OWNER });
         };
 
         // A routed VIP has no single owner, and so no lease.
