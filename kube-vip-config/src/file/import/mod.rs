@@ -141,7 +141,7 @@ pub fn convert_with(
     }
     instances.convert(&haproxy_outcome, &mut draft)?;
 
-    // If HAProxy must keep running, nothing of its file is imported, so only the VIPs are left for kube-vip.
+    // If HAProxy must keep running, nothing of its file is imported, so there must be a VIP from keepalived or a flag.
     let keep_haproxy_reason = match haproxy_outcome {
         HaproxyOutcome::Kept(reason) => Some(reason),
         HaproxyOutcome::Unknown | HaproxyOutcome::Replaced(_) => None,
