@@ -168,6 +168,9 @@ fn with_bgp() -> Result<()> {
             // A node that was cut off does not count that time as another node's silence.
             "link/v4 routed/v4; 0 start n2/b blue; 0 start n1/a blue; 24 set label=changed; \
              2+16.5 silence n1; 18.5+5 silence n2",
+            // After a return from kube-proxy, no new flow that needs NAT goes to a terminating Pod.
+            "n2/v4; 0 start n2/a blue; 0 start n1/a blue; 1+12 terminate n1/a; \
+             4.6+0.5 set announce-only=true; 6+3 set protocol=TCP",
         ],
     )
 }

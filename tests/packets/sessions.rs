@@ -148,6 +148,23 @@ fn a_host_without_a_backend_is_not_visited() {
 }
 
 #[test]
+fn a_datagram_for_nat_visits_only_the_last_host_of_its_slot() {
+    const TRANSLATED: At = At::Plain(50);
+
+    let mut kernel = after_moves(&[At::Peer, TRANSLATED]);
+    for v6 in FAMILIES {
+        kernel.xdp(&datagram(v6).frame()).transmitted(&to(v6, PEER, 4), VISIT);
+    }
+
+    // The peer's backend has drained since the change before the last, and must get no new flow.
+    let mut kernel = after_moves(&[At::Peer, HERE, TRANSLATED]);
+    for v6 in FAMILIES {
+        let (_, frame) = kernel.run_xdp(&datagram(v6).frame());
+        assert_eq!(frame[..6], PLAIN.0);
+    }
+}
+
+#[test]
 fn long_after_a_move_only_reported_sessions_leave() {
     let mut kernel = after_moves(&[At::Peer, HERE]);
     kernel.set_clock(Records::now() + 40);

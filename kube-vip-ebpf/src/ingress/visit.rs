@@ -187,8 +187,14 @@ fn next_visit<F: Family>(
     }
 
     let History([newest, second, third, oldest]) = pick::history(frontend, hash);
+    if needs_nat {
+        // The visited host would keep a new flow. An earlier host than the newest may have only terminating Pods left.
+        let can_visit_newest = can_visit::<F>(ip, newest, visited_rank);
+        return if can_visit_newest { Step::to(newest, visit_position) } else { Step::STAY };
+    }
+
     // Session affinity may have overridden the hashed slot, whose host is then a candidate too.
-    let hashed_node = if needs_nat { NO_NODE } else { pick::node(frontend, hash) };
+    let hashed_node = pick::node(frontend, hash);
     for node in [hashed_node, newest, second, third, oldest] {
         if can_visit::<F>(ip, node, visited_rank) {
             return Step::to(node, visit_position);

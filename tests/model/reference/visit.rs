@@ -70,7 +70,7 @@ pub(super) fn before_nat(
     if !is_settling {
         return None;
     }
-    let previous = slot.past.into_iter().find(|node| can_reach(host, ip, *node))?;
+    let previous = slot.past.into_iter().next().filter(|node| can_reach(host, ip, *node))?;
     Some(send(host, frame, ip, previous, LAST)?.and(Reason::SecondChance))
 }
 
