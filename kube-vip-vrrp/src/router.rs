@@ -86,7 +86,7 @@ pub struct Router {
     /// May be changed at any time.
     pub settings: Settings,
     role: Role,
-    is_held: bool,
+    is_held_back: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -102,7 +102,7 @@ struct Backup {
     /// Since when the master's priority has been lower than this router's.
     outranks_since: Option<Duration>,
     /// Only being held keeps this router from claiming.
-    is_ready: bool,
+    may_become_master: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -116,7 +116,7 @@ struct Master {
 }
 
 impl Router {
-    /// Starts as a backup.
+    /// Starts as a backup that knows no master, and becomes master unless it hears one in time.
     pub fn new(settings: Settings, now: Duration) -> Self {
         let master_down_at =
             now + settings.master_down_interval(MASTER_DOWN_INTERVALS, settings.interval);
@@ -125,30 +125,39 @@ impl Router {
             role: Role::Backup(Backup {
                 master: None,
                 master_down_at,
+                // Since when this router has had a higher priority than the master.
                 outranks_since: None,
-                is_ready: false,
+                may_become_master: false,
             }),
-            is_held: false,
+            is_held_back: false,
         }
     }
 
-    /// Continues where another process has stopped.
+    /// Continues from the state that another process has saved with [`Self::position`].
+    ///
+    /// The flags are not saved: the caller sets the [hold](Self::hold) again, and a backup finds out anew whether it
+    /// may become master.
     pub fn resume(settings: Settings, position: Position) -> Self {
         let role = match position {
-            Position::Backup { master, master_down_at, outranks_since } => {
-                Role::Backup(Backup { master, master_down_at, outranks_since, is_ready: false })
-            }
+            Position::Backup { master, master_down_at, outranks_since } => Role::Backup(Backup {
+                master,
+                master_down_at,
+                outranks_since,
+                may_become_master: false,
+            }),
             Position::Master { since, advertised_at, interval } => {
+                // Only a master that already serves the addresses is saved as one, so it waits for no other master.
                 Role::Master(Master { since, advertised_at, interval, awaited_rivals: None })
             }
         };
-        Self { settings, role, is_held: false }
+        Self { settings, role, is_held_back: false }
     }
 
     /// A snapshot of the state, from which another process can [resume](Self::resume) this router.
     pub fn position(&self) -> Position {
         match self.role {
             Role::Backup(Backup { master, master_down_at, outranks_since, .. }) => {
+                // `outranks_since` is since when this router has had a higher priority than the master.
                 Position::Backup { master, master_down_at, outranks_since }
             }
             Role::Master(Master { since, advertised_at, interval, awaited_rivals: None }) => {
@@ -174,7 +183,7 @@ impl Router {
 
     /// Whether this router is the master, or would be if it were not [held](Self::hold).
     pub fn is_ready(&self) -> bool {
-        !matches!(self.role, Role::Backup(Backup { is_ready: false, .. }))
+        !matches!(self.role, Role::Backup(Backup { may_become_master: false, .. }))
     }
 
     /// Holds this router back from being the master, or releases it. A held master resigns. Returns the priority to
@@ -184,8 +193,8 @@ impl Router {
     /// until the others on this host are [ready](Self::is_ready) to be master too.
     #[must_use]
     pub fn hold(&mut self, is_held: bool, now: Duration) -> Option<u8> {
-        let is_released = self.is_held && !is_held;
-        self.is_held = is_held;
+        let is_released = self.is_held_back && !is_held;
+        self.is_held_back = is_held;
 
         match &mut self.role {
             Role::Master(_) if is_held => {
@@ -195,7 +204,7 @@ impl Router {
             Role::Master(_) => None,
             Role::Backup(backup) => {
                 // If only the hold has kept this router from replacing a dead master, it does so at the next poll.
-                if is_released && backup.is_ready && backup.master.is_none() {
+                if is_released && backup.may_become_master && backup.master.is_none() {
                     backup.master_down_at = now.min(backup.master_down_at);
                 }
                 None
@@ -211,7 +220,8 @@ impl Router {
 
         // Every other backup's timer expires before this one. If none takes over, this router becomes master again.
         let master_down_at = now + self.settings.max_skew(master.interval) + RESIGN_TIMEOUT;
-        let backup = Backup { master: None, master_down_at, outranks_since: None, is_ready: false };
+        let backup =
+            Backup { master: None, master_down_at, outranks_since: None, may_become_master: false };
         self.role = Role::Backup(backup);
         Some(RESIGNATION_PRIORITY)
     }
@@ -244,7 +254,7 @@ impl Router {
     /// Handles the expiry of a backup's master down timer: the router becomes master, and returns the priority to
     /// advertise. If the caller [holds](Self::hold) it back, it stays a backup and is only marked as ready.
     fn handle_master_down(&mut self, now: Duration) -> Option<u8> {
-        if !self.is_held {
+        if !self.is_held_back {
             let previous_master = None;
             return Some(self.become_master(previous_master, now));
         }
@@ -255,7 +265,7 @@ impl Router {
             master: None,
             master_down_at,
             outranks_since: None,
-            is_ready: true,
+            may_become_master: true,
         });
         None
     }
@@ -266,6 +276,7 @@ impl Router {
     /// wins the election, and otherwise advertises again.
     #[must_use]
     pub fn receive(&mut self, received: Received, now: Duration) -> Option<u8> {
+        // If this process was paused, its role may be outdated.
         self.restart_after_pause(now);
 
         let settings = self.settings;
@@ -277,8 +288,9 @@ impl Router {
             }
             Role::Backup(backup) => {
                 backup.follow_master(received, &settings, now);
-                // Preempt only here, in response to an advertisement: a frozen master could not resign.
-                let preempts = backup.is_ready && !self.is_held;
+                // `follow_master` has compared the priorities, and a sync group can hold this router back. Preemption
+                // waits for an advertisement like this one, which proves that the master is running and can resign.
+                let preempts = backup.may_become_master && !self.is_held_back;
                 preempts.then(|| self.become_master(Some(received.source), now))
             }
             Role::Master(_) if !has_sender_resigned && settings.loses_to(received) => {
@@ -286,7 +298,8 @@ impl Router {
                 Some(RESIGNATION_PRIORITY)
             }
             Role::Master(master) => {
-                // The sender has lost or resigned.
+                // The sender has lost or resigned. A new master serves the addresses only once such rivals have
+                // resigned.
                 master.track_rival(received.source, received.priority);
                 Some(master.advertise(&settings, now))
             }
@@ -342,20 +355,22 @@ impl Backup {
             master: Some(received.source),
             master_down_at: now + timeout,
             outranks_since: None,
-            is_ready: false,
+            may_become_master: false,
         }
     }
 
-    /// Accepts the sender of an advertisement as the master, and restarts the master down timer. Sets `is_ready` if
-    /// this router has had a higher priority than the master for long enough to preempt it.
+    /// Accepts the sender of an advertisement as the master, and restarts the master down timer. Sets
+    /// `may_become_master` if this router has had a higher priority than the master for long enough to preempt it.
     fn follow_master(&mut self, received: Received, settings: &Settings, now: Duration) {
+        // A master with mismatched settings may discard this router's advertisements, and would then never yield.
         let outranks_master = settings.priority > received.priority && !received.mismatched;
         let outranks_since = self.outranks_since.unwrap_or(now);
 
+        // This restarts the timer, and clears the progress towards preemption.
         *self = Self::of_sender(received, settings, now);
         if outranks_master {
             self.outranks_since = Some(outranks_since);
-            self.is_ready = settings.may_preempt(outranks_since, received.interval, now);
+            self.may_become_master = settings.may_preempt(outranks_since, received.interval, now);
         }
     }
 
@@ -434,7 +449,8 @@ impl Settings {
         (missed_advertisements * interval + skew).saturating_sub(head_start)
     }
 
-    /// Whether a backup may preempt a master that has advertised a lower priority since `outranks_since`.
+    /// Whether a backup may preempt a master. `outranks_since` is when it first read an advertisement of that master
+    /// with a lower priority than its own.
     fn may_preempt(
         &self,
         outranks_since: Duration,
@@ -442,8 +458,8 @@ impl Settings {
         now: Duration,
     ) -> bool {
         let Some(preempt_delay) = self.preempt_delay else { return false };
-        // The master's first advertisement may have been queued for long. Waiting at least half an interval ensures
-        // that a later one has arrived.
+        // That first advertisement may have been queued for long, and so may others that were read along with it. One
+        // that is read at least half an interval later is fresh, and shows that the master is still running.
         let delay = preempt_delay.max(master_interval / 2);
         now >= outranks_since + delay
     }

@@ -333,15 +333,16 @@ impl Client {
     /// How long to wait for the reply to a Renew or Rebind: half the time until the current state ends (RFC 2131
     /// §4.4.5).
     ///
-    /// The RFC's minimum of 60 s is too long for short leases, so other bounds apply.
+    /// The RFC's minimum of 60 s is too long for short leases, so the minimum is `FIRST_TIMEOUT`. The maximum is
+    /// `backoff`, the usual retransmission timeout, for the first few messages, and `MAX_TIMEOUT` after them.
     fn extension_timeout(&self, lease: &Lease, backoff: Duration, now: Duration) -> Duration {
         let deadline =
             if self.state == State::Renewing { lease.rebind_at } else { lease.expires_at };
         let remaining = deadline.saturating_sub(now);
 
         // The first few messages are repeated quickly, in case one was merely lost.
-        let is_first_attempt = self.packets_sent < PACKETS_PER_ATTEMPT;
-        let max_timeout = if is_first_attempt { backoff } else { MAX_TIMEOUT };
+        let is_among_first_packets = self.packets_sent < PACKETS_PER_ATTEMPT;
+        let max_timeout = if is_among_first_packets { backoff } else { MAX_TIMEOUT };
         let timeout = (remaining / 2).clamp(FIRST_TIMEOUT, max_timeout);
 
         // The lower bound must not delay the next state.
@@ -361,8 +362,9 @@ impl Client {
             State::Bound => self.begin_transaction(State::Renewing, now),
             // No other host has answered the probes, so the address is free.
             State::Probing(lease) if self.packets_sent == PROBES => self.bind(lease.clone()),
-            // These two states send only one packet.
-            State::Reclaiming(_) if self.packets_sent > 0 => self.revoke_and_search(now),
+            // The one request for an address whose renewal was refused has got no reply.
+            State::Reclaiming(_) if self.packets_sent > 0 => self.drop_lease_and_rediscover(now),
+            // A Decline is sent only once.
             State::Declining(_) if self.packets_sent > 0 => self.fail_attempt(now),
             State::Selecting | State::Requesting(_) if self.packets_sent == PACKETS_PER_ATTEMPT => {
                 self.fail_unanswered_attempt(now);
@@ -444,8 +446,7 @@ impl Client {
         }
     }
 
-    /// Handles a server's refusal (NAK) by looking for a server again. After a refused IPv4 renewal, the address is
-    /// first requested once more.
+    /// Handles a server's refusal (NAK) by looking for a server again, except after a refused IPv4 renewal.
     fn receive_nak(&mut self, server: Server, now: Duration) {
         if !self.awaits_reply_from(&server) {
             return;
@@ -454,10 +455,12 @@ impl Client {
         let holds_ipv4_address = self.held_address().is_some_and(|address| address.is_ipv4());
         match &self.state {
             State::Requesting(offer) => self.handle_refused_request(offer.address, now),
+            // The server may merely have lost its records. RFC 2131 §4.4.5 gives the address up at once, but one
+            // request for a new lease of it can avoid an outage.
             State::Renewing | State::Rebinding if holds_ipv4_address => {
                 self.begin_transaction(State::Reclaiming(server), now);
             }
-            _ => self.revoke_and_search(now),
+            _ => self.drop_lease_and_rediscover(now),
         }
     }
 
@@ -514,7 +517,9 @@ impl Client {
         self.begin_transaction(State::Selecting, never);
 
         let server = lease.server?;
-        Some(self.request(Kind::Release, Some(lease.address), Some(server), self.first_packet_at))
+        // This is the first message of its transaction, so its elapsed time must be zero.
+        let sent_at = self.first_packet_at;
+        Some(self.request(Kind::Release, Some(lease.address), Some(server), sent_at))
     }
 
     /// Builds a message of the current transaction, with the time that has passed since the state's first packet.
@@ -556,7 +561,7 @@ impl Client {
     }
 
     /// Drops the lease and looks for a server after a pause, still asking for the same address.
-    fn revoke_and_search(&mut self, now: Duration) {
+    fn drop_lease_and_rediscover(&mut self, now: Duration) {
         // The hint is the address that the client asks servers for. `revoke` clears it.
         let requested_address = self.options.hint;
         self.revoke();

@@ -265,15 +265,17 @@ impl Candidate {
         self.random >> 32
     }
 
-    /// Updates this host's etcd lease and key from etcd's `answer`, and schedules the next request. `sent_at` is when
-    /// the answered request was sent.
+    /// Updates the session (this host's etcd lease and key) from etcd's `answer`, and schedules the next request.
+    /// `sent_at` is when the answered request was sent.
     fn on_response(&mut self, sent_at: Duration, answer: Answer, now: Duration) {
         // By default, send the next request immediately.
         self.next_request_at = now;
 
         match answer {
             Answer::Alive(ttl) => self.extend_session(sent_at, ttl),
+            // The lease has expired or been revoked.
             Answer::Gone => self.session = None,
+            // This host's key has been created, or existed already.
             Answer::Entered(revision) => {
                 if let Some(session) = &mut self.session {
                     session.key_revision = Some(revision);
@@ -288,6 +290,7 @@ impl Candidate {
                     self.next_request_at = session.renew_at.min(now + self.timing.retry);
                 }
             }
+            // The request has failed or timed out.
             Answer::Lost => {
                 self.next_request_at = now + (self.timing.retry / 4).max(MIN_RETRY_DELAY);
             }

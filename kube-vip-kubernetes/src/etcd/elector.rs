@@ -35,11 +35,12 @@ struct EtcdProtocol {
     last_error: LastError,
 }
 
-/// Spawns the task that campaigns in an etcd election. After an error, it fails over to the next of `clients`. Through
-/// `fence`, it tells the kernel until when this host may answer for the VIP.
+/// Stands for election in etcd: spawns the task that campaigns. After an error, the task fails over to the next of
+/// `clients`. Through `fence`, it tells the kernel until when this host may answer for the VIP.
 pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) -> Elector {
     Elector::start(|controls, state| async move {
         let Settings { election, name, timing } = settings;
+        // The standard hasher has random keys, so this is a random number. It seeds the etcd lease IDs.
         let seed = RandomState::new().build_hasher().finish();
         let protocol = EtcdProtocol {
             candidate: Candidate::new(name.clone(), timing, seed),
@@ -50,6 +51,7 @@ pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) ->
             last_error: LastError::default(),
         };
 
+        // On shutdown, try to revoke the lease for at most the renew deadline.
         let shutdown_grace = timing.renew;
         Campaign::new(protocol, election, fence, state).run(controls, shutdown_grace).await;
     })

@@ -63,17 +63,19 @@ impl KeyPrefix {
         self.lease_id(&self.name, number).to_string()
     }
 
-    /// Builds the JSON of an etcd transaction that creates this host's key, attached to `lease`, or reads the key if it
-    /// exists. The key ends in the lease ID, and its value is the node name.
-    fn create_key_body(&self, lease: u64) -> Value {
-        let key = to_base64(format!("{}{:x}", self.prefix(), self.lease_id(&self.name, lease)));
+    /// Builds the JSON of an etcd transaction that creates this host's key, or reads it if it exists. The key is
+    /// attached to the lease whose ID derives from `lease_number`, and its value is the node name.
+    fn create_key_body(&self, lease_number: u64) -> Value {
+        // The key ends in the lease ID, in hexadecimal.
+        let lease_id = self.lease_id(&self.name, lease_number);
+        let key = to_base64(format!("{}{lease_id:x}", self.prefix()));
         let value = to_base64(self.name.clone());
 
         // A create revision of 0 means that the key does not exist.
         let is_missing = json!({
             "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0",
         });
-        let put = json!({ "key": key, "value": value, "lease": self.own_lease_id(lease) });
+        let put = json!({ "key": key, "value": value, "lease": lease_id.to_string() });
         json!({
             "compare": [is_missing],
             "success": [{ "request_put": put }],
@@ -97,7 +99,9 @@ impl KeyPrefix {
         Some(match request {
             Request::Grant(_) => parse_lease_response(body),
             Request::Renew(_) => parse_lease_response(body.get("result")?),
+            // The lease has been revoked.
             Request::Leave(_) => Answer::Gone,
+            // The transaction has created this host's key.
             Request::Enter(_) if body["succeeded"] == true => {
                 Answer::Entered(integer_field(&body["header"], "revision"))
             }
@@ -106,6 +110,7 @@ impl KeyPrefix {
                 let existing = body.pointer("/responses/0/response_range/kvs/0")?;
                 Answer::Entered(integer_field(existing, "create_revision"))
             }
+            // A range request for the election's oldest key.
             Request::Look => Answer::First(match body.pointer("/kvs/0") {
                 Some(entry) => Some(self.parse_entry(entry)?),
                 None => None,
@@ -120,8 +125,9 @@ impl KeyPrefix {
         let key = from_base64(entry.get("key")?)?;
 
         let hex_id = key.strip_prefix(&self.prefix())?;
-        // An agent is fenced if its kernel stops answering for the VIP before its lease expires. Only such agents
-        // build their IDs with `lease_id`, which then reproduces the ID from its lower half.
+        // An agent is fenced if its kernel stops answering for the VIP before its lease expires. Such an agent puts a
+        // hash of the election and its name into the upper half of its lease IDs. `lease_id` recomputes that half, so
+        // it leaves only their IDs unchanged.
         let fenced = u64::from_str_radix(hex_id, 16).is_ok_and(|id| id == self.lease_id(&name, id));
         Some(Entry { revision: integer_field(entry, "create_revision"), name, fenced })
     }

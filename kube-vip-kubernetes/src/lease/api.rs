@@ -154,9 +154,11 @@ impl LeaseApi {
                 ObservedLease { lease: Some((version, _)) } if !is_read => {
                     (Answer::Written(version), None)
                 }
+                // The result of a read: the current state of the Lease.
                 observed => (Answer::Is(observed), None),
             },
             Err(error) if !is_read && self.is_write_conflict(&error) => (Answer::Conflict, None),
+            // `Lost` means that the request has failed, and says nothing about who holds the Lease.
             Err(error) => (Answer::Lost, Some(error)),
         }
     }

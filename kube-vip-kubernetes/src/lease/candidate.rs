@@ -98,7 +98,7 @@ pub struct Candidate {
     /// Whether the eBPF programs enforce the end of a term.
     fenced: bool,
     pub(super) is_eligible: bool,
-    pub(super) gives_head_start: bool,
+    pub(super) gives_others_head_start: bool,
     /// No other host would take a free Lease sooner.
     is_unopposed: bool,
     /// This host is the first of a group's successors, so it needs no jitter.
@@ -107,14 +107,14 @@ pub struct Candidate {
     pub(super) observed: Option<Observed>,
     /// Unconfirmed writes based on the observed version, which may have taken effect or may still do so.
     unconfirmed_writes: Vec<UnconfirmedWrite>,
-    pending: Option<Pending>,
+    in_flight: Option<Pending>,
     /// A watch event that contradicts the known state, to be verified by a read.
-    unverified_event: Option<ObservedLease>,
+    unverified_watch_event: Option<ObservedLease>,
     term: Option<Term>,
     /// When the next request is due.
     next_request_at: Duration,
-    /// The time in the record that was written last.
-    last_renew_time: i64,
+    /// The `renewTime` of the record that was written last, in Unix microseconds.
+    last_renew_micros: i64,
     random: u64,
 }
 
@@ -173,17 +173,18 @@ impl Candidate {
             timing,
             fenced,
             is_eligible: true,
-            gives_head_start: false,
+            gives_others_head_start: false,
             is_unopposed: false,
             is_first_successor: false,
+            // It may acquire a free Lease, and needs no minimum epoch for that.
             permission: Permission::WhenFree(None),
             observed: None,
             unconfirmed_writes: Vec::new(),
-            pending: None,
-            unverified_event: None,
+            in_flight: None,
+            unverified_watch_event: None,
             term: None,
             next_request_at: Duration::ZERO,
-            last_renew_time: 0,
+            last_renew_micros: 0,
             random: seed,
         }
     }
@@ -197,7 +198,7 @@ impl Candidate {
     /// When [`Event::Wake`] is due, since the host's boot.
     pub fn wake(&self) -> Duration {
         let end = self.term.map_or(Duration::MAX, |term| term.until);
-        if self.pending.is_some() { end } else { self.next_request_at.min(end) }
+        if self.in_flight.is_some() { end } else { self.next_request_at.min(end) }
     }
 
     /// This host's role at `now`.
@@ -214,7 +215,7 @@ impl Candidate {
         // A record that is no newer than this process's last write may be its own, since a write can take effect long
         // after its request timed out.
         self.observed.as_ref().is_some_and(|observed| {
-            let is_foreign = !observed.is_ours && observed.record.renewed > self.last_renew_time;
+            let is_foreign = !observed.is_ours && observed.record.renewed > self.last_renew_micros;
             is_foreign && observed.record.holder == self.name
         })
     }
@@ -223,7 +224,7 @@ impl Candidate {
     pub fn is_out(&self) -> bool {
         !self.is_eligible
             && !self.holds_lease()
-            && self.pending.is_none()
+            && self.in_flight.is_none()
             && self.unconfirmed_writes.is_empty()
     }
 
@@ -240,10 +241,13 @@ impl Candidate {
     pub(super) fn apply_event(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Wake => {}
-            Event::Heard(observed) => self.on_watch_event(now, observed, actions),
-            Event::Answered(answer) => self.on_response(now, answer, actions),
+            Event::Heard(watch_event) => self.on_watch_event(now, watch_event, actions),
+            Event::Answered(api_response) => self.on_response(now, api_response, actions),
             Event::Fit(is_eligible) => self.set_eligible(now, is_eligible, actions),
-            Event::Waits(gives_head_start) => self.set_head_start(now, gives_head_start),
+            // A host that would be a poor owner waits, so that other hosts can acquire a free Lease first.
+            Event::Waits(gives_others_head_start) => {
+                self.set_head_start(now, gives_others_head_start);
+            }
         }
 
         if self.term.is_some_and(|term| term.until <= now.boot) {
@@ -265,9 +269,9 @@ impl Candidate {
     }
 
     /// Sets whether this host leaves a free Lease to others at first, and reschedules its attempt to acquire it.
-    fn set_head_start(&mut self, now: Now, gives_head_start: bool) {
-        let has_changed = self.gives_head_start != gives_head_start;
-        self.gives_head_start = gives_head_start;
+    fn set_head_start(&mut self, now: Now, gives_others_head_start: bool) {
+        let has_changed = self.gives_others_head_start != gives_others_head_start;
+        self.gives_others_head_start = gives_others_head_start;
         if has_changed && !self.holds_lease() && self.observed.is_some() {
             self.schedule_next_request(now);
         }
@@ -276,7 +280,7 @@ impl Candidate {
     /// Adds the next API request to `actions`, if one is due and none is in flight. Before a write
     /// that releases the Lease, the kernel is told to stop answering for the VIPs.
     pub(super) fn send_due_request(&mut self, now: Now, actions: &mut Vec<Action>) {
-        if self.pending.is_some() {
+        if self.in_flight.is_some() {
             return;
         }
         let Some(request) = self.start_request(now) else { return };
@@ -305,7 +309,7 @@ impl Candidate {
     pub(super) fn set_unopposed(&mut self, now: Now, is_unopposed: bool) {
         let has_changed = self.is_unopposed != is_unopposed;
         self.is_unopposed = is_unopposed;
-        if has_changed && self.gives_head_start && !self.holds_lease() {
+        if has_changed && self.gives_others_head_start && !self.holds_lease() {
             self.schedule_next_request(now);
         }
     }
@@ -347,13 +351,15 @@ impl Candidate {
         }
 
         let record = event.lease.as_ref().map(|(_, record)| record);
+        // The watch can show a write of this host whose response has not arrived.
         let confirms_own_write =
             record.is_some_and(|record| self.unconfirmed_write_sent_at(record).is_some());
+        // Any other old write of this host is a delayed event, and brings no news.
         if !confirms_own_write && record.is_some_and(|record| self.is_earlier_own_write(record)) {
             return;
         }
 
-        let is_safe_to_adopt = match self.pending {
+        let is_safe_to_adopt = match self.in_flight {
             // A stale event merely delays a follower, but it would depose an owner.
             None => confirms_own_write || !self.holds_lease(),
             Some(Pending::Write) => confirms_own_write,
@@ -364,20 +370,20 @@ impl Candidate {
             self.adopt_version(now, event, actions);
             self.schedule_next_request(now);
         } else {
-            self.unverified_event = Some(event);
+            self.unverified_watch_event = Some(event);
         }
     }
 
     /// Whether `record` is one that this host has written before, and not a manual edit of the known record.
     fn is_earlier_own_write(&self, record: &Record) -> bool {
         record.holder == self.name
-            && record.renewed <= self.last_renew_time
+            && record.renewed <= self.last_renew_micros
             && !self.is_edited(record)
     }
 
     /// Handles the API server's answer to the request in flight, and schedules the next request.
     fn on_response(&mut self, now: Now, answer: Answer, actions: &mut Vec<Action>) {
-        let Some(request) = self.pending.take() else { return };
+        let Some(request) = self.in_flight.take() else { return };
 
         match answer {
             Answer::Is(lease) => self.on_read_response(now, request, lease, actions),
@@ -387,8 +393,8 @@ impl Candidate {
         }
 
         // A watch event that was set aside needs no further read if the answer has shown the same version.
-        if self.unverified_event.as_ref().is_some_and(|event| self.is_known(event)) {
-            self.unverified_event = None;
+        if self.unverified_watch_event.as_ref().is_some_and(|event| self.is_known(event)) {
+            self.unverified_watch_event = None;
         }
     }
 
@@ -430,15 +436,16 @@ impl Candidate {
     /// delivered meanwhile, if any. Otherwise this host reads the Lease again at once.
     fn on_write_conflict(&mut self, now: Now, actions: &mut Vec<Action>) {
         if !self.holds_lease()
-            && let Some(event) = self.unverified_event.take()
+            && let Some(event) = self.unverified_watch_event.take()
         {
             self.adopt_version(now, event, actions);
             self.schedule_next_request(now);
             return;
         }
 
+        // Read (`Look`) at once. The delay applies to the request after that, so that failing writes cannot loop.
         self.next_request_at = now.boot + self.retry_delay();
-        self.pending = Some(Pending::Read { after_conflict: true });
+        self.in_flight = Some(Pending::Read { after_conflict: true });
         actions.push(Action::Ask(Request::Look));
     }
 
@@ -471,7 +478,8 @@ impl Candidate {
         };
 
         let is_own_write = own_write_sent_at.is_some();
-        let current = self.state_after_write(now, previous.as_ref(), version, record, is_own_write);
+        let current =
+            self.state_of_new_version(now, previous.as_ref(), version, record, is_own_write);
         self.update_last_renew_time(previous.as_ref(), &current);
 
         let is_shortened = previous.is_some_and(|previous| {
@@ -489,17 +497,18 @@ impl Candidate {
         }
     }
 
-    /// Advances the `renewTime` of this host's last write to that of the `current` record, if this host wrote that.
+    /// Advances `last_renew_micros`, the newest `renewTime` that this host has written, if the `current` record is its
+    /// own. A record with this host's name and a newer time than that suggests a second host with the same name.
     fn update_last_renew_time(&mut self, previous: Option<&Observed>, current: &Observed) {
         let record = &current.record;
-        // An etcd restored from backup can return an old record of this host's previous agent. That must not be
-        // mistaken for another host with the same name.
+        // The epoch goes backwards if etcd is restored from a backup. A record with this host's name is then an old one
+        // of its own.
         let is_restored = record.holder == self.name
             && previous
                 .is_some_and(|previous| is_newer(previous.record.transitions, record.transitions));
 
         if current.is_ours || is_restored {
-            self.last_renew_time = self.last_renew_time.max(record.renewed);
+            self.last_renew_micros = self.last_renew_micros.max(record.renewed);
         }
     }
 
@@ -517,9 +526,10 @@ impl Candidate {
         Observed { version: None, record, since: now.boot, free_at, is_ours }
     }
 
-    /// Builds the known state for a new `version` of the Lease. Comparing its `record` with the `previous` state shows
-    /// whether it counts as this host's own (`is_ours`), and when the Lease may be acquired (`free_at`).
-    fn state_after_write(
+    /// Builds the known state for a `version` of the Lease that this host has not seen before, whoever wrote it.
+    /// Comparing its `record` with the `previous` state shows whether it counts as this host's own (`is_ours`), and
+    /// when the Lease may be acquired (`free_at`).
+    fn state_of_new_version(
         &self,
         now: Now,
         previous: Option<&Observed>,
@@ -541,17 +551,18 @@ impl Candidate {
             // Only metadata, such as a label, has changed.
             return Observed { version, record, ..*previous };
         }
+        // Candidates set a new `renewTime` with every write. A change without one was made by hand.
         if record.is_edit_of(&previous.record) {
-            return self.state_after_edit(now, previous, version, record);
+            return self.state_after_manual_edit(now, previous, version, record);
         }
 
         let free_at = self.free_after_write(now, &record, previous);
         Observed { version, record, since, free_at, is_ours: is_own_write }
     }
 
-    /// Builds the known state after someone has edited the Lease's record by hand. A Lease of this host stays its own
-    /// unless the edit names another holder, because all other hosts wait after an edit.
-    fn state_after_edit(
+    /// Builds the known state after someone has edited the Lease's record by hand. All other hosts wait after an edit,
+    /// so this host can keep a Lease that it holds. It loses the Lease only if the edit names another holder.
+    fn state_after_manual_edit(
         &self,
         now: Now,
         previous: &Observed,
@@ -563,6 +574,7 @@ impl Candidate {
         let is_ours = was_ours && !names_other_host;
 
         let free_at = if is_ours {
+            // This host may renew at once.
             now.boot
         } else {
             // The holder may not have seen the edit yet.
@@ -619,19 +631,20 @@ impl Candidate {
         self.next_request_at = if must_overwrite {
             now.boot
         } else if self.holds_lease() && (may_write || must_release) {
-            // An agent that has restarted has no term yet, and a deleted Lease has no version. Both need a write at
-            // once.
+            // An agent that has restarted has no `term` (period of ownership) yet, and a deleted Lease has no version.
+            // Both need a write at once.
             let is_routine_renewal =
                 !must_release && self.term.is_some() && observed.version.is_some();
-            if is_routine_renewal { observed.since + self.timing.retry } else { now.boot }
+            let last_renewal_seen_at = observed.since;
+            if is_routine_renewal { last_renewal_seen_at + self.timing.retry } else { now.boot }
         } else {
-            self.draw_follower_request_time(now, observed.free_at, may_write)
+            self.jittered_follower_request_time(now, observed.free_at, may_write)
         };
     }
 
     /// Picks the time of a follower's next request, with jitter: a poll of the Lease, or an attempt to acquire it if
     /// that is permitted and comes sooner. The Lease becomes available at `free_at`.
-    fn draw_follower_request_time(
+    fn jittered_follower_request_time(
         &mut self,
         now: Now,
         free_at: Duration,
@@ -660,7 +673,7 @@ impl Candidate {
 
     /// Whether another host may be a better holder.
     pub(super) fn defers_to_others(&self) -> bool {
-        self.gives_head_start && !self.is_unopposed
+        self.gives_others_head_start && !self.is_unopposed
     }
 
     /// The jittered delay before retrying a failed request.
@@ -672,7 +685,7 @@ impl Candidate {
     /// host may renew, release or acquire the Lease. It is a read otherwise, or if a watch event
     /// must be verified first.
     fn start_request(&mut self, now: Now) -> Option<Request> {
-        let must_verify = self.unverified_event.take().is_some();
+        let must_verify = self.unverified_watch_event.take().is_some();
         if !must_verify && now.boot < self.next_request_at {
             return None;
         }
@@ -682,17 +695,17 @@ impl Candidate {
             _ => None,
         };
         let Some(record) = record_to_write else {
-            self.pending = Some(Pending::Read { after_conflict: false });
+            self.in_flight = Some(Pending::Read { after_conflict: false });
             return Some(Request::Look);
         };
 
         // Remember the write, in order to recognise it in the watch or a later read if its response is lost.
-        self.last_renew_time = record.renewed;
+        self.last_renew_micros = record.renewed;
         if self.unconfirmed_writes.len() == MAX_UNCONFIRMED {
             self.unconfirmed_writes.remove(0);
         }
         self.unconfirmed_writes.push(UnconfirmedWrite { record: record.clone(), sent: now.boot });
-        self.pending = Some(Pending::Write);
+        self.in_flight = Some(Pending::Write);
 
         let expected_version = self.observed.as_ref().and_then(|observed| observed.version.clone());
         Some(Request::Write { over: expected_version, record })
@@ -701,7 +714,7 @@ impl Candidate {
     /// Builds the Lease record that renews, releases or acquires the Lease; `None` if this host must not write now.
     fn next_record(&self, now: Now, observed: &Observed) -> Option<Record> {
         let previous = &observed.record;
-        let mut renew_time = next_renew_time(self.last_renew_time, now.wall);
+        let mut renew_time = next_renew_time(self.last_renew_micros, now.wall);
         // Hosts may round their timestamps up to the next second, so another one may have written the same. An
         // unchanged timestamp would look like a manual edit.
         if renew_time == previous.renewed {
@@ -723,16 +736,19 @@ impl Candidate {
         })
     }
 
-    /// The epoch (`leaseTransitions`) for this host's next write: unchanged for a renewal,
-    /// incremented for an acquisition, but at least the minimum that the permission sets. `None` if
-    /// this host may not write now.
+    /// The epoch (`leaseTransitions`) for this host's next write: unchanged for a renewal, and incremented for an
+    /// acquisition. `None` if this host may not write now.
+    ///
+    /// The election among the agents can override this through `permission`, which sets a fixed or a minimum epoch.
     fn epoch_to_write(&self, now: Now, observed: &Observed) -> Option<u32> {
         let min_epoch = match self.permission {
             Permission::None => return None,
             Permission::Always(epoch) => return Some(epoch),
             Permission::WhenFree(min_epoch) => min_epoch,
         };
-        if now.boot < self.free_at()? {
+        // This is `None` until the Lease has been read. For a Lease that this host holds, it lies in the past.
+        let may_write_at = self.free_at()?;
+        if now.boot < may_write_at {
             return None;
         }
 

@@ -11,16 +11,16 @@ use crate::client::{Access, LazyClient};
 /// The prefix of Go kube-vip's field manager, which derives from its executable name.
 const GO_MANAGER_PREFIX: &str = "kube-vip";
 
-/// Checks whether a Lease belongs to another program or to the control plane, in which case a
-/// Service must not use it. Returns a description such as "owned by X"; `None` if the Lease does
-/// not exist or is a Service Lease of Rust or Go kube-vip. `is_node` tells whether a name is that
-/// of a Node.
+/// Fetches a Lease, and describes its owner if that is another program or the control plane, as in "owned by X". A
+/// Service must not use such a Lease. Returns `None` if the Lease does not exist or is a Service Lease of Rust or Go
+/// kube-vip. `is_node` tells whether a name is that of a Node.
 pub async fn stranger(
     server: &Access,
     lease: &LeaseName,
     is_node: impl Fn(&str) -> bool,
 ) -> kube::Result<Option<String>> {
     let LeaseName { namespace, name } = lease;
+    // Request the raw JSON, because this crate's `Lease` type omits `managedFields`.
     let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}");
     let request = Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
 
@@ -36,6 +36,7 @@ pub async fn stranger(
 /// Service Lease of kube-vip.
 fn describe_foreign_owner(lease: &Value, is_node: impl Fn(&str) -> bool) -> Option<String> {
     let metadata = &lease["metadata"];
+    // This annotation lists the control plane's VIPs, so only its Lease has it.
     if metadata["annotations"][ADDRESSES].is_string() {
         return Some("owned by the control plane".to_owned());
     }
@@ -51,8 +52,8 @@ fn describe_foreign_owner(lease: &Value, is_node: impl Fn(&str) -> bool) -> Opti
         return None;
     }
 
-    // A Lease with an unnamed field manager counts as kube-vip's if it is free or held by a Node. The holder alone is
-    // not sufficient, since kubelet Leases are held by Nodes too.
+    // If the field manager is missing, empty or "unknown", the holder decides: the Lease counts as kube-vip's if it is
+    // free or held by a Node. A named manager overrules the holder, since kubelet Leases are held by Nodes too.
     let has_unnamed_manager = managers.is_empty() || managers.iter().copied().any(is_unnamed);
     if has_unnamed_manager && (holder.is_empty() || is_node(holder)) {
         return None;

@@ -55,14 +55,14 @@ type Changes = Pin<Box<dyn Stream<Item = Result<Option<Lease>, String>> + Send>>
 
 enum Machine {
     /// Ownership ends with the recorded term.
-    Strict(Box<Candidate>),
+    LeaseOnly(Box<Candidate>),
     InGroup(Box<Succession>, Membership),
 }
 
 impl Machine {
     fn candidate(&self) -> &Candidate {
         match self {
-            Self::Strict(candidate) => candidate,
+            Self::LeaseOnly(candidate) => candidate,
             Self::InGroup(succession, _) => succession.candidate(),
         }
     }
@@ -71,7 +71,7 @@ impl Machine {
     /// completes for an election outside a group of agents. Cancel safe.
     async fn changed(&self) {
         match self {
-            Self::Strict(_) => std::future::pending().await,
+            Self::LeaseOnly(_) => std::future::pending().await,
             Self::InGroup(_, group) => group.changed().await,
         }
     }
@@ -84,7 +84,7 @@ struct LeaseProtocol {
     changes: Changes,
     restarts: Restarts,
     /// The candidate gives others a head start.
-    gives_head_start: bool,
+    gives_others_head_start: bool,
     last_error: LastError,
     /// When the current run of RBAC denials began.
     forbidden_since: Option<Duration>,
@@ -108,8 +108,8 @@ pub fn stand_observed(
     stand_in_group(client, settings, fence, observer, None)
 }
 
-/// Spawns the task that campaigns for a Lease. `observer` is shown each version of the Lease. With
-/// a `group` of agents that exchange messages, ownership can also be kept and taken over while the
+/// Stands for election: spawns the task that campaigns for a Lease. `observer` is shown each version of the Lease. The
+/// optional `group` is the agents that exchange messages. With it, ownership can also be kept and taken over while the
 /// API server is down.
 pub fn stand_in_group(
     client: Client,
@@ -142,7 +142,8 @@ impl Protocol for LeaseProtocol {
     fn step(&mut self, boot: Duration, event: Event) -> Vec<Action> {
         let now = Now { boot, wall: wall_clock() };
         let actions = match &mut self.machine {
-            Machine::Strict(candidate) => candidate.step(now, event),
+            Machine::LeaseOnly(candidate) => candidate.step(now, event),
+            // This state machine also uses the messages of the other agents.
             Machine::InGroup(succession, membership) => {
                 membership.with(|group| succession.step(now, event, group))
             }
@@ -153,45 +154,46 @@ impl Protocol for LeaseProtocol {
         {
             info!(lease = %self.settings.lease, "{decision}");
         }
-        self.report_obstacle(boot);
+        self.report_misconfiguration(boot);
         actions
     }
 
     fn wake(&self) -> Duration {
         match &self.machine {
-            Machine::Strict(candidate) => candidate.wake(),
+            Machine::LeaseOnly(candidate) => candidate.wake(),
             Machine::InGroup(succession, _) => succession.wake(),
         }
     }
 
     fn is_out(&self) -> bool {
         match &self.machine {
-            Machine::Strict(candidate) => candidate.is_out(),
+            Machine::LeaseOnly(candidate) => candidate.is_out(),
             Machine::InGroup(succession, _) => succession.is_out(),
         }
     }
 
     fn standing(&self, now: Duration) -> Standing {
         match &self.machine {
-            Machine::Strict(candidate) => candidate.standing(now),
+            Machine::LeaseOnly(candidate) => candidate.standing(now),
             Machine::InGroup(succession, _) => succession.standing(now),
         }
     }
 
     fn is_confirmed(&self) -> bool {
         match &self.machine {
-            Machine::Strict(_) => true,
+            Machine::LeaseOnly(_) => true,
             Machine::InGroup(succession, _) => succession.is_confirmed(),
         }
     }
 
-    /// Returns a future that sends `request` to the API server, and yields whether it was a read, and its result. If
-    /// many elections share a limit on concurrent requests, it first waits for a permit. The timeout includes that
-    /// wait.
+    /// Returns a future that sends `request` to the API server, and yields whether it was a read, and its result. It is
+    /// never `None`, which the trait allows for a protocol without an endpoint.
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
         let is_read = request == Request::Look;
         let response = self.api.send(request);
         let time_limit = self.settings.timing.request();
+        // Elections that share a watch also share a limit on concurrent requests. The timeout includes the wait for a
+        // permit.
         let shared_watch = self.settings.many.clone();
 
         Some(Box::pin(async move {
@@ -235,9 +237,9 @@ impl Protocol for LeaseProtocol {
     /// (`Waits`, only when that changes), and whether it is eligible (`Fit`).
     fn on_control(&mut self, control: Control) -> Vec<Event> {
         let mut events = Vec::new();
-        if self.gives_head_start != control.waits() {
-            self.gives_head_start = control.waits();
-            events.push(Event::Waits(self.gives_head_start));
+        if self.gives_others_head_start != control.waits() {
+            self.gives_others_head_start = control.waits();
+            events.push(Event::Waits(self.gives_others_head_start));
         }
         events.push(Event::Fit(control.is_eligible()));
         events
@@ -271,11 +273,13 @@ impl Protocol for LeaseProtocol {
         loop {
             let change = tokio::select! {
                 Some(change) = self.changes.next() => change,
+                // A message or probe result from another agent affects this election.
                 () = self.machine.changed() => return Event::Wake,
             };
             match change {
                 Ok(lease) => return Event::Heard(self.api.observe(lease)),
                 Err(error) => {
+                    // The watch restarts by itself, so only log that.
                     self.restarts.note(format_args!("Lease {}", self.settings.lease), &error);
                 }
             }
@@ -303,7 +307,7 @@ impl LeaseProtocol {
 
     /// Publishes in the agent's status what keeps this host out of the election until an operator acts: another host
     /// with the same name, or a lasting RBAC denial. Does nothing unless that has changed.
-    fn report_obstacle(&mut self, now: Duration) {
+    fn report_misconfiguration(&mut self, now: Duration) {
         let Settings { lease, name, server, .. } = &self.settings;
         let has_duplicate_name = self.machine.candidate().has_namesake();
         let is_forbidden = self.forbidden_since.is_some_and(|since| since + FORBIDDEN_GRACE <= now);
@@ -341,6 +345,7 @@ impl LeaseProtocol {
         membership: Option<Membership>,
         now: Duration,
     ) -> Self {
+        // `fenced` is whether the kernel stops answering for the VIPs when this host's ownership expires.
         let Settings {
             lease, name, annotations, timing, fenced, number: shard_count, service, ..
         } = settings.clone();
@@ -349,9 +354,11 @@ impl LeaseProtocol {
         let seed = RandomState::new().build_hasher().finish();
         let changes = Box::pin(watch_lease(&settings).fuse());
         let mut candidate = Candidate::new(name, timing, fenced, seed);
-        if settings.many.as_ref().is_some_and(|shared_watch| shared_watch.delivers(&lease)) {
+        let shared_watch = settings.many.as_ref();
+        if shared_watch.is_some_and(|shared_watch| shared_watch.delivers(&lease)) {
             // Postpone the first read, because the watch is about to deliver the Lease.
-            candidate = candidate.told_by(now + timing.retry);
+            let first_read_at = now + timing.retry;
+            candidate = candidate.told_by(first_read_at);
         }
 
         let machine = match membership {
@@ -359,7 +366,7 @@ impl LeaseProtocol {
                 let succession = Succession::new(candidate, LeaseId::of(&lease));
                 Machine::InGroup(Box::new(succession), membership)
             }
-            None => Machine::Strict(Box::new(candidate)),
+            None => Machine::LeaseOnly(Box::new(candidate)),
         };
 
         Self {
@@ -368,7 +375,7 @@ impl LeaseProtocol {
             api: LeaseApi::new(client, lease, annotations, shard_count, owner),
             changes,
             restarts: Restarts::default(),
-            gives_head_start: false,
+            gives_others_head_start: false,
             last_error: LastError::default(),
             forbidden_since: None,
             obstacle: None,
@@ -380,8 +387,10 @@ impl LeaseProtocol {
     /// failure is logged unless the log has the same error already.
     async fn renew_credentials(&mut self) {
         let timing = &self.settings.timing;
-        let reload = timeout(timing.request(), async {
+        let time_limit = timing.request();
+        let reload = timeout(time_limit, async {
             let server = &self.settings.server;
+            // This reloads the client configuration, and sends no request.
             let config = server.look().await.map_err(|error| error.to_string())?;
             api::client(server, config, timing).map_err(|error| error::of_request(&error))
         });
@@ -392,9 +401,10 @@ impl LeaseProtocol {
                 None
             }
             Ok(Err(error)) => Some(error),
-            Err(_) => Some(format!("timed out after {:?}", timing.request())),
+            Err(_) => Some(format!("timed out after {time_limit:?}")),
         };
 
+        // Stay silent if the last reload (`last_reload_error`) or the last API request (`last_error`) had this error.
         if let Some(text) = &failure
             && failure != self.last_reload_error
             && !self.last_error.is(text)

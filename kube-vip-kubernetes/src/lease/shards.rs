@@ -167,16 +167,16 @@ impl ShardChecker {
         }
     }
 
-    /// Checks, with a timeout, whether another host shards the addresses over a different number of
-    /// Leases. Returns a description of the conflict, if there is one.
+    /// Checks, with a timeout, whether another host shards the addresses over a different number of Leases. Returns a
+    /// description of the conflict, if there is one. An error is the message of a failed or timed-out request.
     pub async fn look(&mut self) -> Result<Option<String>, String> {
-        let found = match timeout(self.request_timeout, self.check()).await {
+        let found = match timeout(self.request_timeout, self.find_conflict()).await {
             Ok(checked) => checked.map_err(|error| error::of_request(&error)),
             Err(_) => Err(format!("request timed out after {:?}", self.request_timeout)),
         };
 
         if found.is_err() {
-            // Reconnect for the next check.
+            // Drop the API client, so that the next check reconnects.
             self.server.renew();
         }
         found
@@ -184,7 +184,7 @@ impl ShardChecker {
 
     /// Looks for Leases of a host that is configured with a different shard count, and describes
     /// the first that is in use. Those that have expired are released.
-    async fn check(&mut self) -> kube::Result<Option<String>> {
+    async fn find_conflict(&mut self) -> kube::Result<Option<String>> {
         let Shards { first, number: shard_count } = &self.shards;
         let api: Api<Lease> = Api::namespaced(self.server.client().await?, &first.namespace);
         if *shard_count == 1 {

@@ -15,7 +15,7 @@ pub struct SharedGroup(Arc<Inner>);
 struct Inner {
     state: Mutex<State>,
     /// The group's next message or check is due earlier than before.
-    due: Notify,
+    io_task_wakeup: Notify,
 }
 
 #[derive(Debug)]
@@ -27,14 +27,15 @@ struct State {
 impl SharedGroup {
     pub fn new(group: Group) -> Self {
         let state = Mutex::new(State { group, elections: BTreeMap::new() });
-        Self(Arc::new(Inner { state, due: Notify::new() }))
+        Self(Arc::new(Inner { state, io_task_wakeup: Notify::new() }))
     }
 
     /// Runs `access` on the locked group. Then wakes the elections whose Leases it has affected,
     /// and the group's I/O task if that has new or earlier work.
     pub fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
         let State { group, elections } = &mut *self.lock();
-        let previous_wake = group.wake();
+        // `wake` returns when the I/O task has to run next.
+        let previous_deadline = group.wake();
         let result = access(group);
 
         for lease in group.take_changed() {
@@ -43,16 +44,16 @@ impl SharedGroup {
             }
         }
 
-        let has_new_role = std::mem::take(&mut group.has_new_role);
-        if has_new_role || group.wake() < previous_wake {
-            self.0.due.notify_one();
+        let has_new_probe_targets = std::mem::take(&mut group.has_new_probe_targets);
+        if has_new_probe_targets || group.wake() < previous_deadline {
+            self.0.io_task_wakeup.notify_one();
         }
         result
     }
 
     /// Waits until [`Group::wake`] has moved forward, or this host has other nodes to monitor. Cancel safe.
     pub async fn rescheduled(&self) {
-        self.0.due.notified().await;
+        self.0.io_task_wakeup.notified().await;
     }
 
     /// Registers the election of a Lease, replacing one that is still stopping.

@@ -47,9 +47,11 @@ impl Snapshot {
         let record = lease.spec.as_ref().map(api::record).unwrap_or_default();
         let age = Timestamp::now().as_microsecond().saturating_sub(record.renewed);
         let uid = lease.metadata.uid.as_deref().unwrap_or_default();
+        // The control plane's addresses that have passed conflict detection.
         let verified = lease.annotations().get(VERIFIED).map_or("", String::as_str);
 
         Self {
+            // Eight hexadecimal digits suffice to tell this Lease from a deleted one of the same name.
             uid: uid.chars().take(8).collect(),
             age: Duration::from_micros(age.try_into().unwrap_or(0)),
             // Current agents repeat `renewTime` in this annotation; older ones leave it unchanged.

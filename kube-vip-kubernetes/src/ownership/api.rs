@@ -35,7 +35,7 @@ const FORBIDDEN: u16 = 403;
 const NOT_FOUND: u16 = 404;
 const CONFLICT: u16 = 409;
 
-type Request = Result<http::Request<Vec<u8>>, kube::core::request::Error>;
+type BuiltRequest = Result<http::Request<Vec<u8>>, kube::core::request::Error>;
 type Leases = BTreeMap<LeaseName, Option<Snapshot>>;
 
 /// The registry and the Leases on an API server.
@@ -75,7 +75,7 @@ impl RegistryApi {
         with_timeout(self.timeout, async { Ok(self.server.client().await?) }).await
     }
 
-    async fn send_registry_request(&mut self, request: Request) -> Result<Lease, Failure> {
+    async fn send_registry_request(&mut self, request: BuiltRequest) -> Result<Lease, Failure> {
         let result = send(self.client().await?, request, self.timeout).await;
         result.inspect_err(|failure| self.back_off(failure))
     }
@@ -288,7 +288,7 @@ fn request_builder(namespace: &str) -> kube::core::Request {
 }
 
 /// The request that lists these Leases, which are in one namespace.
-fn list_request(names: &[&LeaseName]) -> Request {
+fn list_request(names: &[&LeaseName]) -> BuiltRequest {
     let mut params = ListParams::default();
     if let [only] = names {
         params = params.fields(&format!("metadata.name={}", only.name));
@@ -315,12 +315,14 @@ fn by_namespace<'a, 'n>(names: &'a [&'n LeaseName]) -> impl Iterator<Item = &'a 
 /// with a plain-text body.
 async fn send<T: DeserializeOwned>(
     client: Client,
-    request: Request,
-    limit: Duration,
+    built_request: BuiltRequest,
+    time_limit: Duration,
 ) -> Result<T, Failure> {
-    let request = request.map_err(kube::Error::BuildRequest)?;
-    with_timeout(limit, async move {
-        let (head, body) = client.send(request.map(Into::into)).await?.into_parts();
+    let request = built_request.map_err(kube::Error::BuildRequest)?;
+    // `http::Request::map` converts only the body.
+    let request_with_body = request.map(Into::into);
+    with_timeout(time_limit, async move {
+        let (head, body) = client.send(request_with_body).await?.into_parts();
         let body = body.collect_bytes().await?;
         if head.status.is_success() {
             return Ok(serde_json::from_slice(&body).map_err(kube::Error::SerdeError)?);

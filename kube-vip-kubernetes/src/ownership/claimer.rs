@@ -9,7 +9,7 @@ use kube_vip_base::CowMap;
 use tracing::{error, warn};
 
 use super::expiry::Expiry;
-use super::registry::{Entry, MAX_BYTES, REGISTRY, Registry, written_name};
+use super::registry::{Entry, MAX_BYTES, REGISTRY, Registry, single_line_name};
 use super::state::{Claim, Kernel, Ownership, Shared};
 use crate::lease::{LeaseName, Snapshot, Timing};
 
@@ -84,7 +84,7 @@ pub enum Outcome {
 #[derive(Default)]
 struct NewAddresses {
     /// Found to have no legacy owner.
-    cleared: BTreeSet<IpAddr>,
+    found_free: BTreeSet<IpAddr>,
     unchecked: BTreeSet<IpAddr>,
 }
 
@@ -102,7 +102,7 @@ pub struct Claimer<K, A, L> {
     timing: Timing,
     expiry: Expiry,
     /// When addresses were found to have no legacy owner.
-    cleared_at: BTreeMap<IpAddr, Duration>,
+    found_free_at: BTreeMap<IpAddr, Duration>,
     /// Addresses given back to another host. No claim to them may be inherited, since that skips the probe.
     yielded: BTreeSet<IpAddr>,
     /// A write may still be in flight, and only a newer one invalidates it.
@@ -121,14 +121,16 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             ownership,
             api,
             legacy,
-            claimant: written_name(claimant),
+            claimant: single_line_name(claimant),
             timing,
             expiry: Expiry::default(),
-            cleared_at: BTreeMap::new(),
+            found_free_at: BTreeMap::new(),
             yielded: BTreeSet::new(),
             is_write_uncertain: false,
             is_registry_full: false,
+            // The last RBAC or admission denial, with its time.
             forbidden: None,
+            // The message for the operator about an address that cannot be recorded.
             obstacle: None,
         }
     }
@@ -148,8 +150,10 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Makes one attempt to record this node's addresses in the cluster's address registry, which it must do before it
-    /// answers for them. Returns when the next attempt is due. Sends no request while everything is recorded.
+    /// answers for them. The outcome tells the caller how soon to try again. Sends no request while everything is
+    /// recorded.
     pub async fn round(&mut self) -> Outcome {
+        // The steps below set `obstacle` to a message if something keeps an address from being recorded.
         self.obstacle = None;
         self.yield_to_returned_hosts();
         let has_work = self.refresh_and_find_work();
@@ -167,7 +171,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         };
 
         // New addresses are recorded in the next round, unless a host outside the registry uses them.
-        let has_free_address = self.check_for_legacy_owners(&unchecked_addresses).await;
+        let has_free_address = self.find_free_addresses(&unchecked_addresses).await;
         if has_free_address || self.obstacle.is_none() {
             Outcome::Progress
         } else {
@@ -179,7 +183,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     fn forget_old_observations(&mut self) {
         let now = self.now();
         self.expiry.prune(now);
-        self.cleared_at.retain(|_, cleared_at| now < *cleared_at + self.timing.lease);
+        self.found_free_at.retain(|_, found_free_at| now < *found_free_at + self.timing.lease);
     }
 
     /// Handles a failed update of the address registry. If addresses are waiting for it, the error is reported in
@@ -197,11 +201,11 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         self.ownership.lock().unrecorded_addresses().next().is_some()
     }
 
-    /// Stops answering for the addresses that were taken over from a silent host which now answers
-    /// for them again. They are remembered as `yielded`, so that they are probed for before this
-    /// node claims them again.
+    /// Gives addresses back to a host that had fallen silent, and answers for them again. They are remembered in
+    /// `yielded`, so that this node probes the link before it claims them again.
     fn yield_to_returned_hosts(&mut self) {
         let grants = self.ownership.lock().grants().clone();
+        // `legacy` detects hosts that answer for an address without recording it in the registry.
         let returned = self.legacy.returned(|address| grants.contains_key(address));
 
         let mut ownership = self.ownership.lock();
@@ -219,21 +223,20 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
     }
 
-    /// Returns whether the address registry must be read and updated: because it may list too many
-    /// of this node's addresses, lacks some, or a denied request is due for a retry.
-    ///
-    /// First drops the addresses that this node may no longer answer for, and reports in `obstacle`
-    /// if one is left to an agent that does not use the registry.
+    /// Stops answering for the addresses that this node has lost, and returns whether the address registry must be read
+    /// and updated. Reports in `obstacle` if an address is left to an agent that does not use the registry.
     fn refresh_and_find_work(&mut self) -> bool {
         let mut ownership = self.ownership.lock();
         ownership.refresh();
 
         self.obstacle = describe_address_left_to_legacy_agent(&ownership);
 
+        // The last write may have failed, or the registry may list addresses that this node has given up.
         if self.is_write_uncertain || ownership.is_registry_outdated {
             return true;
         }
 
+        // The registry lacks an address. This node may answer for it already, if it has acquired its Lease anew.
         let has_recordable_address = ownership.unrecorded_addresses().any(|address| {
             ownership.grants().contains_key(address) || ownership.is_claimable(address)
         });
@@ -241,6 +244,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             return true;
         }
 
+        // A request that was denied is retried periodically.
         let Some((_, forbidden_at)) = &self.forbidden else { return false };
         *forbidden_at + FORBIDDEN_RETRY <= ownership.now()
     }
@@ -264,19 +268,21 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             (ownership.claims(), ownership.grants().clone())
         };
 
+        // Free the entries whose owners are gone, and reduce the claims to the addresses that this node may have.
         self.release_ended_entries(&mut registry, &claims).await;
-        self.disinherit_yielded(&mut registry);
+        self.forbid_inheriting_yielded(&mut registry);
         self.drop_taken_addresses(&registry, &mut claims);
         let new_addresses = self.drop_unchecked_addresses(&registry, &grants, &mut claims);
-        let text = self.fit_into_registry(&registry, &new_addresses.cleared, &mut claims);
+        // Build the new text of the registry, and write it if necessary.
+        let new_text = self.fit_into_registry(&registry, &new_addresses.found_free, &mut claims);
 
         if self.must_write(&claims, recorded_entries) {
-            self.write_registry(text).await?;
+            self.write_registry(new_text).await?;
         } else {
             self.forbidden = None;
         }
 
-        self.cleared_at.clear();
+        self.found_free_at.clear();
         self.grant(&claims);
         Ok(new_addresses.unchecked)
     }
@@ -306,7 +312,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
     /// Removes the addresses that were given back to another host from the registry's released
     /// entries. Otherwise this node could inherit them from there without probing for that host.
-    fn disinherit_yielded(&self, registry: &mut Registry) {
+    fn forbid_inheriting_yielded(&self, registry: &mut Registry) {
         for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_none()) {
             entry.addresses.retain(|address| !self.yielded.contains(address));
         }
@@ -322,10 +328,9 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
     }
 
-    /// Removes from `claims` the new addresses that have not been checked for an owner outside the
-    /// registry, such as Go kube-vip. An address is new unless this node answers for it already or
-    /// inherits it from the Lease's previous holder. Returns the new addresses, divided into
-    /// cleared and unchecked ones.
+    /// Removes from `claims` the new addresses that have not been checked for an owner outside the registry, such as Go
+    /// kube-vip. An address is new unless this node answers for it already or inherits it from the Lease's previous
+    /// holder. Returns the new addresses, divided into those found free and the unchecked ones.
     fn drop_unchecked_addresses(
         &self,
         registry: &Registry,
@@ -342,8 +347,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
                     || predecessors.iter().any(|entry| entry.addresses.contains(address));
                 if is_known {
                     true
-                } else if self.cleared_at.contains_key(address) {
-                    new.cleared.insert(*address);
+                } else if self.found_free_at.contains_key(address) {
+                    new.found_free.insert(*address);
                     true
                 } else {
                     new.unchecked.insert(*address);
@@ -391,9 +396,10 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         Ok(T::default())
     }
 
-    /// Marks entries of this copy of the address registry as released, by clearing their claimant. That applies to this
-    /// agent's own entries, which `claims` replace, and to other nodes' entries that are in the way and whose Lease has
-    /// expired or changed hands.
+    /// Marks entries of this copy of the address registry as released, by clearing their claimant.
+    ///
+    /// This agent's own entries are always released, because `claims` replace them. Another node's entry is released if
+    /// that node has lost its Lease, which is looked up only for entries that are in the way.
     async fn release_ended_entries(&mut self, registry: &mut Registry, claims: &[Claim]) {
         let held_uids: BTreeMap<_, _> =
             claims.iter().map(|claim| (&claim.lease, &claim.tenure.uid)).collect();
@@ -407,6 +413,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             if is_own_entry || holds_its_lease {
                 entry.claimant = None;
             } else if self.is_registry_full || !entry.addresses.is_disjoint(&wanted) {
+                // The entry has a wanted address, or takes up room in a full registry.
                 blocking_entries.push(entry);
             }
         }
@@ -415,7 +422,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Reads the Leases of other nodes' registry `entries`, and clears the claimant of each entry whose node has lost
-    /// its Lease. An entry stays if its Lease could not be read, or an agent still uses that without renewing it.
+    /// its Lease. An entry stays if its Lease could not be read.
     async fn release_if_lease_lost(&mut self, entries: Vec<&mut Entry>) {
         let names = entries.iter().map(|entry| entry.lease.clone()).collect();
         let (leases, read_period) = self.read_leases(names).await;
@@ -423,6 +430,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         for entry in entries {
             let Some(lease) = leases.get(&entry.lease) else { continue };
             let has_ended = self.expiry.has_ended(entry, lease.as_ref(), &read_period);
+            // An agent without the API server cannot renew its Lease, but may still answer for the addresses
+            // (`is_kept`).
             if has_ended && !self.legacy.is_kept(&entry.lease, self.timing.lease) {
                 entry.claimant = None;
             }
@@ -447,8 +456,10 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         remove_addresses(claims, &taken);
     }
 
-    /// Builds the next revision of the address registry, with an entry for each of `claims`. Released entries, which
-    /// have no claimant, keep only the addresses that the next holder of their Lease may inherit: those that are still
+    /// Builds the next revision of the address registry, with an entry for each of `claims`. This node's earlier
+    /// entries in `registry` must already be released, that is, have no claimant.
+    ///
+    /// Released entries keep only the addresses that the next holder of their Lease may inherit: those that are still
     /// assigned to that Lease, and that this node does not claim.
     fn next_revision(&self, registry: &Registry, claims: &[Claim]) -> Registry {
         let claimed = claimed_addresses(claims);
@@ -487,9 +498,12 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Checks whether new `addresses` are in use by a host that does not record them in the address registry, such as
-    /// Go kube-vip: first by its Leases, and then by probing the link. The free ones are remembered in `cleared_at`.
-    /// Returns whether any is free and the registry has room.
-    async fn check_for_legacy_owners(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
+    /// Go kube-vip: first by its Leases, and then by probing the link. Returns whether any is free and the registry has
+    /// room.
+    ///
+    /// The free ones are remembered in `found_free_at`. The first one in use is reported in `obstacle`, unless that is
+    /// set already.
+    async fn find_free_addresses(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
         if addresses.is_empty() {
             return false;
         }
@@ -509,16 +523,17 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
 
         let now = self.now();
-        self.cleared_at.extend(free.iter().map(|address| (*address, now)));
+        self.found_free_at.extend(free.iter().map(|address| (*address, now)));
         !free.is_empty() && !self.is_registry_full
     }
 
     /// Reads the Leases under which a legacy agent, such as Go kube-vip, would serve `addresses`, and returns the
-    /// addresses whose Leases are all unused. The first other one is reported in `obstacle`, unless that is set
-    /// already.
+    /// addresses whose Leases are all unused. The first address that is left out is reported in `obstacle`, unless that
+    /// is set already.
     async fn without_legacy_lease(&mut self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let legacy_leases = self.legacy.leases(addresses);
         let names = legacy_leases.iter().map(|(_, name)| name.clone()).collect();
+        // `read_period` lasts from before the request until after the response. It is needed to judge expiry.
         let (leases, read_period) = self.read_leases(names).await;
 
         let mut free = addresses.clone();

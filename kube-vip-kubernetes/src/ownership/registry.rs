@@ -78,7 +78,7 @@ pub fn claims(annotations: &BTreeMap<String, String>) -> Vec<Claim> {
 /// `own_claimant` have written and not released.
 pub fn claims_of_others(annotations: &BTreeMap<String, String>, own_claimant: &str) -> Vec<Claim> {
     let Some(text) = annotations.get(ANNOTATION) else { return Vec::new() };
-    let own_name = written_name(own_claimant);
+    let own_name = single_line_name(own_claimant);
 
     let mut claims = Vec::new();
     for Entry { lease, addresses, uid, epoch, claimant, .. } in Registry::parse(text).entries {
@@ -90,7 +90,7 @@ pub fn claims_of_others(annotations: &BTreeMap<String, String>, own_claimant: &s
 }
 
 /// A claimant's name as it stands in the registry, where it must fit on one line.
-pub(super) fn written_name(claimant: &str) -> String {
+pub(super) fn single_line_name(claimant: &str) -> String {
     claimant.trim().escape_default().to_string()
 }
 

@@ -142,9 +142,12 @@ impl<K> Shared<K> {
             kernel,
             timing,
             leases: BTreeMap::new(),
+            // Each address's own Lease, and the Leases of other Services that share the address.
             assignments: CowMap::new(),
             companions: BTreeMap::new(),
+            // Addresses that this node still answers for under their former Lease.
             moving: BTreeMap::new(),
+            // All addresses that this node answers for, with their epochs.
             grants: CowMap::new(),
             silent_peers: BTreeSet::new(),
             last_tenure_id: 0,
@@ -189,6 +192,7 @@ impl<K: Kernel> Ownership<K> {
         }
 
         self.assignments.remove(&address);
+        // Also forget the Leases of other Services that share the address.
         self.companions.remove(&address);
     }
 
@@ -201,9 +205,12 @@ impl<K: Kernel> Ownership<K> {
 
         let last_renewed = state.renewed.replace(*renewed);
         let is_renewal = last_renewed.is_some_and(|last| last != *renewed);
+        // `other_holder` still describes the previous version. A renewal shows that this peer is running, whereas a
+        // Lease that merely names it could predate a rollback to a legacy agent.
         let is_written_by_peer = is_renewal && state.other_holder == Holder::Peer && holder != node;
         if is_written_by_peer {
-            // The holder uses the address registry, so this node can trust its entry there after a takeover.
+            // The peer keeps its registry entry current. After a takeover, this node may thus inherit the addresses in
+            // it without probing for another owner.
             state.may_inherit = true;
         }
 
@@ -235,8 +242,8 @@ impl<K: Kernel> Ownership<K> {
         self.apply_term(lease, uid, term) || was_kept
     }
 
-    /// Applies a `term` of a Lease that this node has given itself while the API server is unreachable. Returns whether
-    /// it has newly become the Lease's holder.
+    /// Applies a `term` (an epoch and a deadline) that this node has given itself, because it cannot renew or acquire
+    /// the Lease while the API server is unreachable. Returns whether it has newly become the Lease's holder.
     ///
     /// A new holder inherits the addresses that `registry`, the last known text of the address registry, lists for this
     /// Lease. With `None` there is no registry, and it takes all of the Lease's addresses.
@@ -250,24 +257,24 @@ impl<K: Kernel> Ownership<K> {
         self.expire_terms(lease);
         self.state_mut(lease).is_kept = true;
 
-        // With the same epoch, this node is the holder already, and continues its tenure.
+        // With the same epoch, the term extends this node's current period as the holder (its tenure).
         if let Some(tenure) = self.tenure(lease)
             && tenure.term.epoch == term.epoch
         {
             let is_new = self.apply_term(lease, &tenure.uid.clone(), term);
             if let Some(text) = registry {
-                self.inherit_unrecorded(lease, text);
+                self.inherit_from_predecessor(lease, text);
             }
             return is_new;
         }
 
-        self.start_kept_tenure(lease, uid, term, registry)
+        self.take_over_without_api(lease, uid, term, registry)
     }
 
     /// Makes this node the holder of a Lease that it has taken over without the API server. It
     /// answers for the addresses that `registry` lists for the Lease, or for all assigned ones if
     /// there is no registry. Returns whether it now holds the Lease.
-    fn start_kept_tenure(
+    fn take_over_without_api(
         &mut self,
         lease: &LeaseName,
         uid: &str,
@@ -286,6 +293,7 @@ impl<K: Kernel> Ownership<K> {
         let Some(tenure) = state.tenure.clone() else { return false };
         let addresses = match entry {
             Some(entry) => entry.addresses,
+            // The registry lists nothing for this Lease, and new addresses must be recorded before they are used.
             None if registry.is_some() => BTreeSet::new(),
             None => state.assigned.iter().copied().collect(),
         };
@@ -297,10 +305,12 @@ impl<K: Kernel> Ownership<K> {
         true
     }
 
-    /// Lets this node answer for the addresses that `registry` lists for the Lease's previous
-    /// holder, unless it has recorded its own. This covers an API server that fails after this node
-    /// has won the Lease, but before it has written the address registry.
-    fn inherit_unrecorded(&mut self, lease: &LeaseName, registry: &str) {
+    /// Lets this node answer for the addresses that `registry` lists for the Lease's previous holder. Does nothing if
+    /// this node has written an entry of its own.
+    ///
+    /// This covers an API server that fails after this node has won the Lease, but before it has written the address
+    /// registry.
+    fn inherit_from_predecessor(&mut self, lease: &LeaseName, registry: &str) {
         let state = self.state_mut(lease);
         if state.is_recorded() {
             return;
@@ -315,6 +325,8 @@ impl<K: Kernel> Ownership<K> {
             may_inherit: state.may_inherit,
             addresses: entry.addresses.clone(),
         };
+        // The entry must be the direct predecessor's, and trustworthy (`may_inherit`). Committing the claim makes the
+        // kernel answer for its addresses.
         if is_from_predecessor(&entry, &claim) {
             self.commit(&claim);
             self.is_registry_outdated = true;
@@ -325,6 +337,7 @@ impl<K: Kernel> Ownership<K> {
     /// the Lease without interruption. A term with the same UID and epoch extends the current tenure instead.
     fn apply_term(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
         self.expire_terms(lease);
+        // The ID is used only if a new tenure starts. It is drawn here because `state` borrows `self` below.
         self.last_tenure_id += 1;
         let id = self.last_tenure_id;
         let now = self.now();
@@ -340,11 +353,12 @@ impl<K: Kernel> Ownership<K> {
         };
         tenure.term = term;
 
-        // The kernel may answer for longer only if the address registry names this tenure.
+        // Extend the time for which the kernel answers for the Lease's addresses, but only if this tenure is recorded
+        // in the cluster's address registry.
         if state.is_recorded() {
             state.recorded_tenure.clone_from(&state.tenure);
-            let granted = state.granted.clone();
-            self.extend_deadlines(&granted, term);
+            let answered_addresses = state.granted.clone();
+            self.extend_deadlines(&answered_addresses, term);
         }
         false
     }
@@ -400,7 +414,8 @@ impl<K: Kernel> Ownership<K> {
     fn addresses_to_give_up(&self) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
 
-        // These have been taken from their Lease, and now have none, or one that another agent holds.
+        // An address that was unassigned from its Lease is given up if it has no new Lease, or another agent holds
+        // that.
         for address in self.moving.keys() {
             let new_lease = self.assignments.get(address);
             if new_lease.is_none_or(|lease| self.has_other_live_holder(lease)) {
@@ -408,7 +423,8 @@ impl<K: Kernel> Ownership<K> {
             }
         }
 
-        // A legacy agent, such as Go kube-vip, serves these under the Lease of another Service at the same address.
+        // Several Services can share an address, each with its own Lease (the companions). The address is given up if a
+        // legacy agent, such as Go kube-vip, holds one of those.
         for address in self.companions.keys() {
             if self.grants.contains_key(address) && self.legacy_companion(address).is_some() {
                 addresses.push(*address);
@@ -432,13 +448,15 @@ impl<K: Kernel> Ownership<K> {
         used.map(|(lease, _)| &**lease).chain(self.companions.values().flatten())
     }
 
-    /// Decides how this node competes for companion Leases, which belong to further Services at a shared address.
-    /// Leases that also govern an address themselves are left out.
+    /// Decides this node's participation in the election for each companion Lease.
+    ///
+    /// If several Services share an address, one Service's Lease governs it, and the others' Leases are its companions.
+    /// A companion that governs some other address itself (`is_used`) is left out.
     pub fn companion_parts(&self) -> BTreeMap<LeaseName, Participation> {
         let mut participations = BTreeMap::new();
         for (address, companions) in &self.companions {
             let participation = self.participation_in_companions(address);
-            // For a companion of several addresses, `Takes` wins; otherwise the first address decides.
+            // For a companion of several addresses, `Takes` (acquire it) wins. Otherwise the first address decides.
             for lease in companions.iter().filter(|lease| !self.is_used(lease)) {
                 if participation == Participation::Takes || !participations.contains_key(lease) {
                     participations.insert(lease.clone(), participation);
@@ -505,8 +523,8 @@ impl<K: Kernel> Ownership<K> {
         claims
     }
 
-    /// Applies a claim that the address registry has accepted. The kernel then answers for those of the claim's
-    /// addresses that are still wanted, and for no others of its Lease.
+    /// Applies a claim that the address registry has accepted. The kernel then serves those of the claim's addresses
+    /// that are still wanted, and no others of its Lease.
     pub(super) fn commit(&mut self, claim: &Claim) {
         let Claim { lease, addresses, .. } = claim;
         let Some(tenure) =
@@ -519,12 +537,14 @@ impl<K: Kernel> Ownership<K> {
 
         let term = tenure.term;
         let state = self.state_mut(lease);
+        // A tenure is a period in which this node holds the Lease without interruption. It is new if the registry has
+        // not named it before.
         let is_new_tenure = !state.is_recorded();
         let already_granted = state.granted.clone();
-        let assigned = state.assigned.clone();
+        let assigned_to_lease = state.assigned.clone();
         state.recorded_tenure = Some(tenure);
 
-        // These are the addresses that the kernel answers for already. Their deadlines may stem from an earlier tenure.
+        // The kernel serves these addresses already. Their deadlines may stem from an earlier tenure.
         for address in already_granted.iter() {
             if !addresses.contains(address) {
                 log_failure(self.revoke(address));
@@ -533,9 +553,11 @@ impl<K: Kernel> Ownership<K> {
             }
         }
 
-        // Start to answer for the claim's other addresses, unless they have left the Lease or Go kube-vip serves them.
+        // Start to serve the claim's other addresses, unless they have left the Lease, or a legacy agent such as Go
+        // kube-vip holds the Lease of another Service at the same address.
         for address in addresses.iter().filter(|address| !already_granted.contains(address)) {
-            let is_wanted = assigned.contains(address) && self.legacy_companion(address).is_none();
+            let is_wanted =
+                assigned_to_lease.contains(address) && self.legacy_companion(address).is_none();
             if is_wanted {
                 self.grant(lease, address, term);
             } else {
@@ -549,8 +571,10 @@ impl<K: Kernel> Ownership<K> {
     fn grant(&mut self, lease: &LeaseName, address: &IpAddr, term: Term) {
         if let Some(old_lease) = self.moving.remove(address) {
             self.state_mut(&old_lease).granted.remove(address);
+            // The registry still lists the address under the old Lease too.
             self.is_registry_outdated = true;
         } else {
+            // `grants` has this node's addresses across all Leases, and `granted` those of one Lease.
             self.grants.insert(*address, term.epoch);
         }
 
@@ -569,12 +593,13 @@ impl<K: Kernel> Ownership<K> {
     /// Whether the companions of `address`, which are the Leases of other Services at that address, let this node claim
     /// it.
     ///
-    /// Go kube-vip would answer for the address under any of them. So none may be held by such a legacy agent, and this
-    /// node first waits until they are all out of its reach.
+    /// A legacy agent, such as Go kube-vip, would answer for the address under any of them. So no legacy agent may hold
+    /// one. This node also waits until it or a peer holds them all, so that no legacy agent can acquire one.
     pub(super) fn is_claimable(&self, address: &IpAddr) -> bool {
         let Some(companions) = self.companions.get(address) else { return true };
 
-        // The wait is limited, because a companion that cannot be written must not keep the address down.
+        // Wait for at most one request timeout after acquiring the address's own Lease. A companion that this node
+        // fails to acquire must not keep the address down.
         let tenure = self.assignments.get(address).and_then(|lease| self.tenure(lease));
         let has_waited_enough =
             tenure.is_some_and(|tenure| tenure.since + self.timing.request() <= self.now());
@@ -628,7 +653,8 @@ impl<K: Kernel> Ownership<K> {
 
         let state = self.state_mut(lease);
         state.recorded_tenure = None;
-        // A process that has served the Lease's addresses can trust the registry's entries for it later.
+        // This process has served the Lease, so the Lease's entries in the address registry are recent. When it
+        // acquires the Lease again, it may inherit their addresses without probing for another owner.
         state.may_inherit |= !granted.is_empty();
         Ok(())
     }

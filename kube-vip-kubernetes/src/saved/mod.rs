@@ -142,7 +142,7 @@ impl SavedState {
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                () = state.forward_once_confirmed(&mut watch, &sender) => {}
+                () = state.forward_after_confirmation(&mut watch, &sender) => {}
             }
         });
         receiver
@@ -150,11 +150,12 @@ impl SavedState {
 
     /// Waits until no cache holds state restored from disk any more, and for `SETTLE_TIME` longer. Then copies the
     /// current value of `source`, and every later one, to `target`.
-    async fn forward_once_confirmed<T: Clone>(
+    async fn forward_after_confirmation<T: Clone>(
         &self,
         source: &mut watch::Receiver<T>,
         target: &watch::Sender<T>,
     ) {
+        // The saved state is "in use" while any cache still holds restored objects.
         while self.is_in_use() {
             sleep(SETTLE_TIME / 4).await;
         }

@@ -80,8 +80,9 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
         *lock(&self.stale_marker) = None;
     }
 
-    /// Decodes a saved value, where empty content stands for none. Returns a closure that publishes
-    /// it, unless the cache has been filled by then, and reports the resource as stale.
+    /// Decodes a saved value, where empty content stands for none. Returns a closure that puts the value into the
+    /// cache, unless the cache has been filled by then. The closure takes the registry of stale resources (`freshness`)
+    /// and the `age` of the saved state.
     fn decode(&self, content: &[u8]) -> serde_json::Result<Publish<'_>> {
         let saved = if content.is_empty() { None } else { Some((self.format.read)(content)?) };
 
@@ -92,6 +93,7 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
                     return false;
                 }
 
+                // The resource is reported as stale for as long as this guard lives.
                 *lock(&self.stale_marker) =
                     self.spec.resource.map(|resource| freshness.track_saved(resource, age));
                 *value = saved;
@@ -146,16 +148,15 @@ impl Registration {
 }
 
 impl SavedState {
-    /// Includes a channel's `value` in the saved state under the name in `spec`, replacing any
-    /// earlier one of that name. An optional value is restored in the background if the agent has
-    /// started during an outage.
+    /// Includes a channel's `value` in the saved state under the name in `spec`, replacing any earlier one of that
+    /// name. Does nothing if saving is disabled.
     pub(crate) fn register<T: Clone + Send + Sync + 'static>(
         &self,
         spec: Spec,
         format: Format<T>,
         value: &watch::Sender<Option<T>>,
     ) -> Registration {
-        let Some(shared) = &self.0 else { return Registration::default() };
+        let Self(Some(shared)) = self else { return Registration::default() };
 
         let part: Arc<dyn AnyPart> = Arc::new(Entry {
             spec,
@@ -167,6 +168,7 @@ impl SavedState {
 
         lock(&shared.parts).insert(part.spec().name.clone(), Arc::clone(&part));
         if !part.spec().is_required {
+            // This task restores the value only if the agent has started during an outage of the API server.
             tokio::spawn(restore_optional(Arc::clone(shared), Arc::clone(&part)));
         }
         Registration(Some((Arc::clone(shared), part)))

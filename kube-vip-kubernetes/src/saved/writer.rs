@@ -25,15 +25,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Adds up the pauses that writes have incurred, so that a short burst of writes need not wait for them.
 struct RateLimit {
     /// When the pauses would be over if they were all taken.
-    pauses_end: Instant,
+    owed_pauses_end_at: Instant,
 }
 
 impl RateLimit {
     /// Adds `pause` to the time that is owed, and returns how long to wait now: the part beyond `MAX_PAUSE_DEBT`.
     fn add_pause(&mut self, pause: Duration) -> Duration {
         let now = Instant::now();
-        self.pauses_end = self.pauses_end.max(now) + pause;
-        (self.pauses_end - now).saturating_sub(MAX_PAUSE_DEBT)
+        self.owed_pauses_end_at = self.owed_pauses_end_at.max(now) + pause;
+        (self.owed_pauses_end_at - now).saturating_sub(MAX_PAUSE_DEBT)
     }
 }
 
@@ -42,11 +42,13 @@ impl RateLimit {
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut is_failing = false;
     let mut has_api_answered = false;
-    let mut rate_limit = RateLimit { pauses_end: Instant::now() };
+    let mut rate_limit = RateLimit { owed_pauses_end_at: Instant::now() };
 
     loop {
         if !has_api_answered && shared.requests.has_succeeded() {
             has_api_answered = true;
+            // A cache (a part of the state) may stay empty although the API server answers, as when RBAC forbids its
+            // list. Save it as empty, so that a later restore does not miss it.
             mark_empty_parts_dirty(&shared);
         }
 
@@ -64,7 +66,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
         if is_failing {
             sleep(pause.max(RETRY_INTERVAL)).await;
         } else {
-            sleep(rate_limit.add_pause(pause)).await;
+            // A short burst of writes may postpone its pauses.
+            let pause_due_now = rate_limit.add_pause(pause);
+            sleep(pause_due_now).await;
             shared.changed.notified().await;
             sleep(BATCH_DELAY).await;
         }

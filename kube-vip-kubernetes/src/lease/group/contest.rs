@@ -60,9 +60,10 @@ impl Contest {
     /// claims may arrive. All messages up to `as_of` have been sent and read.
     ///
     /// Returns the end of that period while it lasts, and otherwise `None`.
-    pub(super) fn caught_up(&mut self, as_of: Duration) -> Option<Duration> {
+    pub(super) fn advance_listening(&mut self, as_of: Duration) -> Option<Duration> {
         let until = match self.progress {
             Progress::Unsent | Progress::Complete => return None,
+            // The claim has left by `as_of`, so the period begins then.
             Progress::Sending => as_of + self.delay,
             Progress::ListeningUntil(until) => until,
         };

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Members, Seat};
+use super::{LeaseState, Members};
 use crate::lease::claim::{CLAIM_LIFETIME, Claim, ClaimKind, LeaseId};
 
 #[derive(Debug, Default)]
@@ -47,15 +47,15 @@ impl EarlyClaims {
 
     /// Creates the state that tracks the agents' claims to `lease`, and replays the holder's last
     /// claim if one arrived before.
-    pub(super) fn new_seat(&mut self, lease: LeaseId, members: &Members) -> Seat {
-        let mut seat = Seat::default();
+    pub(super) fn new_lease_state(&mut self, lease: LeaseId, members: &Members) -> LeaseState {
+        let mut lease_state = LeaseState::default();
         if let Some(Holder { node, heard, claim, delay }) = self.holders.remove(&lease) {
-            seat.hear(heard, &node, claim, members);
+            lease_state.hear(heard, &node, claim, members);
             if let Some(delay) = delay {
-                seat.hear(heard, &node, delay, members);
+                lease_state.hear(heard, &node, delay, members);
             }
         }
-        seat
+        lease_state
     }
 }
 

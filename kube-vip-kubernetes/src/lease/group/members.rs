@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::lease::claim::{CLAIM_LIFETIME, HEARTBEAT, LeaseId};
 
-/// Odd, so that a quiet agent, which has no vote, needs as many others for a majority as `majority_heard` computes.
+/// Odd, so that a quiet agent, which has no vote, needs as many others for a majority as `majority_heard_at` computes.
 pub(super) const DELEGATES: usize = 63;
 
 /// Delegates that hold nothing together send about this many messages per heartbeat, and so do the quiet agents.
@@ -59,7 +59,7 @@ struct Member {
     /// A time at which its kernel still answered, shortly before it last stopped.
     last_up: Option<Duration>,
     /// It was heard while its kernel seemed down, so the probes are filtered.
-    ignores_probes: bool,
+    filters_probes: bool,
     /// It was down when it was last probed, and has not been heard since.
     was_down: bool,
 }
@@ -67,10 +67,10 @@ struct Member {
 #[derive(Debug)]
 pub(crate) struct Members {
     pub(crate) node: String,
-    pub(super) obstacle: Option<String>,
+    pub(super) strict_reason: Option<String>,
     /// When a link check last saw another host's frame.
-    pub(super) heard_link: Option<Duration>,
-    pub(super) heard_gateway: Option<Duration>,
+    pub(super) link_heard_at: Option<Duration>,
+    pub(super) gateway_heard_at: Option<Duration>,
     last_message: Option<Duration>,
     /// The silence that this host tolerates while it hears only unrelated hosts.
     pub(crate) failover_delay: Duration,
@@ -83,7 +83,7 @@ pub(crate) struct Members {
 
 impl Member {
     fn is_down(&self) -> bool {
-        self.liveness == Liveness::Down && !self.ignores_probes
+        self.liveness == Liveness::Down && !self.filters_probes
     }
 
     fn is_live(&self, now: Duration, silence_timeout: Duration) -> bool {
@@ -114,7 +114,7 @@ impl Member {
 
         self.was_down = false;
         // A host that sends messages while it seems down only filters the probes.
-        self.ignores_probes |= self.liveness == Liveness::Down;
+        self.filters_probes |= self.liveness == Liveness::Down;
     }
 
     fn forget_silent_links(&mut self, now: Duration, silence_timeout: Duration) {
@@ -123,15 +123,19 @@ impl Member {
 }
 
 impl Members {
+    /// Creates the view of an agent that knows no other agents yet. In a large cluster, only `max_delegates` agents
+    /// (the delegates) send regular heartbeats and vote; the others are quiet.
     pub(super) fn new(node: String, max_delegates: usize) -> Self {
         Self {
             node,
-            obstacle: Some("the other agents are not known yet".to_owned()),
-            heard_link: None,
-            heard_gateway: None,
+            // While this is set, no Lease is kept or taken over without the API server.
+            strict_reason: Some("the other agents are not known yet".to_owned()),
+            link_heard_at: None,
+            gateway_heard_at: None,
             last_message: None,
             failover_delay: Duration::ZERO,
             max_delegates,
+            // The only known agent is always a delegate.
             is_delegate: true,
             delegates: BTreeMap::new(),
             quiet: BTreeMap::new(),
@@ -166,15 +170,16 @@ impl Members {
         self.roster() != previous_roster
     }
 
-    /// The sort key of the first agent that is not a delegate, among `members` and this agent. `None` if there are so
-    /// few that all are delegates.
+    /// Sorts `members` and this agent, and returns the key of the first one that does not vote (a quiet agent). Only
+    /// the first `max_delegates` vote, so it is `None` if there are no more agents than that.
     fn first_quiet_key(
         &self,
         members: &BTreeMap<String, bool>,
         own_key: DelegateKey,
     ) -> Option<DelegateKey> {
-        let other_keys =
-            members.iter().map(|(name, is_expected)| delegate_order(name, *is_expected));
+        let other_keys = members
+            .iter()
+            .map(|(name, is_expected_to_run)| delegate_order(name, *is_expected_to_run));
         let mut keys: Vec<_> = other_keys.chain([own_key]).collect();
         keys.sort_unstable();
         keys.get(self.max_delegates).copied()
@@ -255,11 +260,12 @@ impl Members {
             member.last_up = Some(as_of);
         }
 
-        // `Unknown` means that probing has stopped. A host that was down must not count as live merely for that.
-        member.was_down = liveness == Liveness::Unknown && (member.was_down || member.is_down());
+        // A host that was down must not count as live merely because it is no longer probed.
+        let has_probing_stopped = liveness == Liveness::Unknown;
+        member.was_down = has_probing_stopped && (member.was_down || member.is_down());
         if liveness != Liveness::Down {
-            // The flag marks a host that sends messages although its probes fail, which no longer applies.
-            member.ignores_probes = false;
+            // Only a host whose probes fail can be filtering them.
+            member.filters_probes = false;
         }
 
         let previous = std::mem::replace(&mut member.liveness, liveness);
@@ -336,7 +342,7 @@ impl Members {
     /// Whether only messages can show that the node is alive.
     pub(crate) fn lacks_probes(&self, node: &str) -> bool {
         self.get(node)
-            .is_none_or(|member| member.liveness == Liveness::Unknown || member.ignores_probes)
+            .is_none_or(|member| member.liveness == Liveness::Unknown || member.filters_probes)
     }
 
     pub(crate) fn is_heard_on(&self, node: &str, links: &BTreeSet<u32>) -> bool {
@@ -354,12 +360,12 @@ impl Members {
 
     /// The last proof that this host receives.
     pub(crate) fn network_heard(&self) -> Option<Duration> {
-        self.last_message.max(self.heard_link)
+        self.last_message.max(self.link_heard_at)
     }
 
     /// When another agent or the gateway was last heard. Any other host may be cut off together with this one.
     pub(crate) fn witness_heard(&self) -> Option<Duration> {
-        self.last_message.max(self.heard_gateway)
+        self.last_message.max(self.gateway_heard_at)
     }
 
     /// Whether a delegate that should run is not heard.
@@ -407,7 +413,7 @@ impl Members {
 
     /// The latest time since which enough other agents have been heard to form a majority with this
     /// host. `None` if that has never happened, or no other agent has a vote.
-    fn majority_heard(&self, now: Duration) -> Option<Duration> {
+    fn majority_heard_at(&self, now: Duration) -> Option<Duration> {
         let mut heard: Vec<_> = self.voters(now).map(|(_, member)| member.heard).collect();
         // Most recent first.
         heard.sort_unstable_by(|one, other| other.cmp(one));
@@ -419,21 +425,24 @@ impl Members {
 
     /// Chooses how the owner of the VIPs on the interfaces `links` is decided while the API server is unreachable. In
     /// order of preference: this is the only agent; other agents are heard on the VIPs' link; a majority of agents is
-    /// heard. Failing these, or if an `obstacle` forbids them, ownership ends with the Lease (`Strict`).
+    /// heard. Failing these, or if `strict_reason` is set, ownership ends with the Lease (`Strict`).
     pub(crate) fn rule(&self, now: Duration, links: &BTreeSet<u32>) -> Rule {
-        if let Some(obstacle) = &self.obstacle {
-            return Rule::Strict(obstacle.clone());
+        if let Some(reason) = &self.strict_reason {
+            return Rule::Strict(reason.clone());
         }
+        // Only the voters count for this and for a majority. They are the delegates that are expected to run, or heard.
         if self.voters(now).next().is_none() {
             return Rule::Alone;
         }
 
+        // Any agent can verify the link, including those without a vote (`quiet`).
         let mut agents = self.delegates.values().chain(self.quiet.values());
         if !links.is_empty() && agents.any(|member| member.is_heard_on(links)) {
             return Rule::Link;
         }
-        if self.majority_heard(now).is_some_and(|heard| now < heard + self.silence_timeout()) {
-            // VIPs without an interface are routed, so there is no link that could be verified.
+        if self.majority_heard_at(now).is_some_and(|heard| now < heard + self.silence_timeout()) {
+            // VIPs without an interface are routed. The others have a link, but no agent was heard on it
+            // (`UnverifiedLink`). The majority decides in both cases.
             return if links.is_empty() { Rule::Majority } else { Rule::UnverifiedLink };
         }
 
@@ -460,7 +469,7 @@ impl Members {
         match self.rule(now, links) {
             Rule::Alone => Some(now),
             Rule::Link => self.network_heard(),
-            Rule::Majority | Rule::UnverifiedLink => self.majority_heard(now),
+            Rule::Majority | Rule::UnverifiedLink => self.majority_heard_at(now),
             Rule::Strict(_) => None,
         }
     }

@@ -73,29 +73,30 @@ pub(crate) struct Rival {
     pub(crate) first_heard: Duration,
     pub(crate) last_heard: Duration,
     /// Since then, another agent's probes of its host have failed.
-    is_suspected: bool,
+    is_reported_down: bool,
     /// Its last [`ClaimKind::Delay`], and when that was heard.
-    delay: Duration,
-    delay_heard: Duration,
+    requested_failover_delay: Duration,
+    delay_requested_at: Duration,
 }
 
 impl Rival {
+    /// Records a claim of the agent `node` that is heard for the first time `now`.
     fn new(node: &str, claim: Claim, now: Duration) -> Self {
         Self {
             node: node.to_owned(),
             claim,
             first_heard: now,
             last_heard: now,
-            is_suspected: false,
-            delay: Duration::ZERO,
-            delay_heard: now,
+            is_reported_down: false,
+            requested_failover_delay: Duration::ZERO,
+            delay_requested_at: now,
         }
     }
 
     /// The silence that it has asked its successors to tolerate. That ends when it claims without asking.
     pub(crate) fn failover_delay(&self) -> Duration {
-        if self.last_heard < self.delay_heard + HEARTBEAT * 3 / 2 {
-            self.delay
+        if self.last_heard < self.delay_requested_at + HEARTBEAT * 3 / 2 {
+            self.requested_failover_delay
         } else {
             Duration::ZERO
         }
@@ -109,7 +110,7 @@ impl Rival {
     }
 
     pub(crate) fn is_down(&self, members: &Members) -> bool {
-        self.is_suspected || members.is_down(&self.node)
+        self.is_reported_down || members.is_down(&self.node)
     }
 
     /// Whether its kernel has outlived its claims. Without an agent, it would not yield after a silence.
@@ -125,26 +126,27 @@ impl Rival {
     }
 }
 
+/// What this host knows and announces about one Lease.
 #[derive(Debug, Default)]
-pub(crate) struct Seat {
+pub(crate) struct LeaseState {
     pub(crate) links: BTreeSet<u32>,
-    pub(crate) duration: Duration,
+    pub(crate) lease_duration: Duration,
     pub(crate) rival: Option<Rival>,
     /// The newest epoch under which any host is known to have answered.
     pub(crate) highest_epoch: Option<u32>,
     own_claim: Option<Claim>,
     /// When the first message with this host's current `Kept` claim was sent.
-    pub(crate) kept_announced: Option<Duration>,
+    pub(crate) kept_announced_at: Option<Duration>,
     /// The silence that this host asks its successors to tolerate.
     pub(super) failover_delay: Duration,
     pub(crate) contest: Contest,
     /// How and when this host's last tenure ended.
-    pub(crate) ended: Option<EndedTenure>,
-    announces_end: bool,
+    pub(crate) ended_tenure: Option<EndedTenure>,
+    may_announce_end: bool,
     /// When this process continued from an earlier one, and whether that owned the Lease.
     pub(crate) restored: Option<Restored>,
     /// The record names a holder that is no member.
-    pub(crate) is_foreign: bool,
+    pub(crate) has_foreign_holder: bool,
     /// Without an election, the state is dropped at this time.
     pub(super) expires: Option<Duration>,
     /// Another agent has answered beside this host, so some clients know the wrong MAC address.
@@ -154,12 +156,12 @@ pub(crate) struct Seat {
     pub(crate) last_veto_at: Option<Duration>,
     /// When another agent last announced its intent.
     pub(crate) last_intent_at: Option<Duration>,
-    pub(crate) check: Option<Check>,
-    pub(crate) wants_check: bool,
+    pub(crate) last_link_probe: Option<Check>,
+    pub(crate) wants_link_probe: bool,
     /// This host is one of the next to take over, so it probes the holder.
-    pub(crate) is_successor: bool,
+    pub(crate) probes_holder: bool,
     /// This host replies to intents. Only the first successors do, since every agent must verify every reply.
-    pub(crate) answers_intents: bool,
+    pub(crate) replies_to_intents: bool,
     pub(crate) has_lost_link: bool,
     /// Followers that wait for the Lease announce themselves as reserves.
     pub(crate) announces_reserve: bool,
@@ -169,15 +171,15 @@ pub(crate) struct Seat {
     /// This host holds the Lease or may take it.
     pub(crate) is_eligible: bool,
     /// Since when requests have failed.
-    pub(crate) api_failed: Option<Duration>,
+    pub(crate) api_failing_since: Option<Duration>,
     /// How often the own claim is still to be sent.
-    repeats_left: u8,
+    transmissions_left: u8,
     must_send_veto: bool,
 }
 
-impl Seat {
+impl LeaseState {
     /// The state of a Lease without an election on this host.
-    pub(super) fn unused() -> Self {
+    pub(super) fn without_election() -> Self {
         Self { expires: Some(Duration::ZERO), ..Self::default() }
     }
 
@@ -199,12 +201,13 @@ impl Seat {
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
         let has_changed = self.own_claim != claim;
         self.own_claim = claim;
+        // This time applies only to a `Kept` claim, with which a host answers without renewing the Lease.
         if !self.is_claiming(ClaimKind::Kept) {
-            self.kept_announced = None;
+            self.kept_announced_at = None;
         }
         if has_changed && claim.is_some() {
-            self.repeats_left = REPEATS;
-            // A takeover must listen for competing claims after its own has been sent, so that starts over.
+            self.transmissions_left = REPEATS;
+            // A takeover listens for competing claims after sending its own. A new claim needs a new listening period.
             self.contest.restart();
         }
 
@@ -217,8 +220,9 @@ impl Seat {
             && claim.kind.is_active()
         {
             self.highest_epoch = newest([self.highest_epoch, Some(claim.epoch)]);
-            // This host owns or takes the Lease again, which supersedes what is known of its earlier ownership.
-            self.ended = None;
+            // This host owns or takes the Lease again. So forget how its last ownership ended, and the state that was
+            // restored from an earlier process.
+            self.ended_tenure = None;
             self.restored = None;
         }
     }
@@ -227,30 +231,32 @@ impl Seat {
     /// the kernel has stopped answering.
     pub(crate) fn end(&mut self, now: Duration, claim: Claim) {
         self.own_claim = None;
-        self.kept_announced = None;
-        self.ended = Some(EndedTenure { claim, at: now });
-        self.announces_end = false;
+        self.kept_announced_at = None;
+        self.ended_tenure = Some(EndedTenure { claim, at: now });
+        self.may_announce_end = false;
     }
 
     /// Starts to announce the end of the tenure. To be called once the kernel has stopped answering.
     pub(crate) fn announce_end(&mut self) {
-        self.announces_end = true;
-        self.repeats_left = REPEATS;
+        self.may_announce_end = true;
+        self.transmissions_left = REPEATS;
     }
 
     pub(crate) fn was_owner(&self) -> bool {
         self.restored.is_some_and(|restored| restored.was_owner)
     }
 
-    /// Resets the state when this host's election for the Lease stops. What is needed to announce
-    /// the release and to track the next holder is kept until `expires`.
+    /// Resets the state when this host's election for the Lease stops. What is needed to announce the release and to
+    /// track the next holder is kept until `expires`.
     pub(super) fn leave(&mut self, expires: Duration) {
         *self = Self {
+            // The VIPs' interfaces and the strongest claim of another agent, for judging the next holder's claims.
             links: std::mem::take(&mut self.links),
             rival: self.rival.take(),
-            ended: self.ended,
-            announces_end: self.announces_end,
-            repeats_left: self.repeats_left,
+            // This host's release, which may still have to be sent.
+            ended_tenure: self.ended_tenure,
+            may_announce_end: self.may_announce_end,
+            transmissions_left: self.transmissions_left,
             highest_epoch: self.highest_epoch,
             expires: Some(expires),
             ..Self::default()
@@ -265,14 +271,16 @@ impl Seat {
         claim: Claim,
         members: &Members,
     ) -> bool {
+        // A contender is another agent that is about to take the Lease over.
         let has_contender_given_up = self.contest.track_contender(now, from, claim.kind);
         let affects_election = self.handle_claim(now, from, claim, members);
         if self.is_claiming(ClaimKind::Taking) {
-            // This host's own takeover waits for the other agents that were taking over, the contenders, to give up.
+            // This host's own takeover waits for all contenders to give up.
             return affects_election || has_contender_given_up;
         }
 
-        // Once the agent with the strongest claim (the rival) owns the Lease, the other contenders have lost.
+        // `Held` and `Kept` both mean that the sender answers for the VIPs. If it also has the strongest claim (it is
+        // the rival), all other takeovers have lost.
         let is_sender_owner = matches!(claim.kind, ClaimKind::Held | ClaimKind::Kept);
         if is_sender_owner && self.rival.as_ref().is_some_and(|rival| rival.node == from) {
             self.contest.clear_contenders();
@@ -293,16 +301,20 @@ impl Seat {
                 // A veto matters at once only if this host has announced its intent to take over.
                 self.is_claiming(ClaimKind::Intent)
             }
+            // The sender's probes of the holder fail.
             ClaimKind::Suspicion => self.hear_suspicion(now, claim.epoch, members),
             ClaimKind::Delay => {
                 self.hear_failover_delay(now, from, claim);
                 false
             }
+            // The sender leaves a free Lease to others.
             ClaimKind::Reserve => self.hear_reserve(now, from),
+            // The sender is about to answer for the VIPs, or answers with or without renewing the Lease.
             ClaimKind::Taking | ClaimKind::Held | ClaimKind::Kept => {
                 self.hear_active_claim(from, claim, members);
                 self.update_rival(now, from, claim, members)
             }
+            // The sender has stopped answering.
             ClaimKind::Released | ClaimKind::Displaced => {
                 self.update_rival(now, from, claim, members)
             }
@@ -316,8 +328,8 @@ impl Seat {
             && rival.node == from
         {
             // A `Delay` claim carries milliseconds in place of an epoch.
-            rival.delay = Duration::from_millis(claim.epoch.into());
-            rival.delay_heard = now;
+            rival.requested_failover_delay = Duration::from_millis(claim.epoch.into());
+            rival.delay_requested_at = now;
         }
     }
 
@@ -330,6 +342,7 @@ impl Seat {
     /// Handles another agent's announcement that it intends to take the Lease, and schedules a reply. If this host is a
     /// voting agent (a delegate), it objects with a veto while the current holder may still answer for the VIPs.
     fn hear_intent(&mut self, now: Duration, from: &str, members: &Members) {
+        // The rival is the other agent with the strongest claim, normally the holder.
         let holder = self.live_rival_other_than(now, from, members);
         let is_holder_up = holder.is_some_and(|holder| members.is_up(&holder.node));
         if members.is_delegate()
@@ -338,31 +351,34 @@ impl Seat {
             self.must_send_veto = true;
         }
 
-        // Before it takes over, the sender needs proof that it can receive, and any reply gives it that.
-        if self.has_active_claim() || self.answers_intents {
+        // Before it takes over, the sender needs a reply as proof that it can receive. To limit the traffic, only a
+        // host that claims the Lease and the first few successors reply.
+        if self.has_active_claim() || self.replies_to_intents {
             self.schedule_reply();
         }
         self.last_intent_at = Some(now);
     }
 
-    /// Handles another agent's report that the holder with `epoch` ignores its probes. The report
-    /// counts only if this host cannot probe the holder (its rival) itself, and has not heard it
-    /// recently. Returns whether the holder has only now become suspected.
+    /// Handles another agent's report that its probes of the holder with `epoch` fail. Returns whether this host has
+    /// only now come to consider the holder down.
+    ///
+    /// This host's own evidence takes precedence. So the report counts only if this host cannot probe the holder, and
+    /// has not heard it recently.
     fn hear_suspicion(&mut self, now: Duration, epoch: u32, members: &Members) -> bool {
         if self.has_active_claim() {
             // This host may be the suspected one, so it shows that it is alive.
             self.schedule_reply();
         }
 
-        let Some(rival) = &mut self.rival else { return false };
-        let is_credible = rival.claim.epoch == epoch
-            && rival.last_heard + SUSPICION_DELAY <= now
-            && members.lacks_probes(&rival.node);
-        if !is_credible || rival.is_suspected {
+        let Some(holder) = &mut self.rival else { return false };
+        let is_credible = holder.claim.epoch == epoch
+            && holder.last_heard + SUSPICION_DELAY <= now
+            && members.lacks_probes(&holder.node);
+        if !is_credible || holder.is_reported_down {
             return false;
         }
 
-        rival.is_suspected = true;
+        holder.is_reported_down = true;
         true
     }
 
@@ -371,7 +387,8 @@ impl Seat {
     fn hear_active_claim(&mut self, from: &str, claim: Claim, members: &Members) {
         self.highest_epoch = newest([self.highest_epoch, Some(claim.epoch)]);
 
-        // An agent that is not on the VIPs' link needs the replies of a majority to take over.
+        // An agent that is not on the VIPs' link needs the replies of a majority to take over. This host's reply counts
+        // only if it has a vote (it is a delegate).
         let awaits_reply = claim.kind == ClaimKind::Taking
             && members.is_delegate()
             && !members.is_heard_on(from, &self.links);
@@ -393,39 +410,42 @@ impl Seat {
             && rival.claim == claim
         {
             let has_lapsed = rival.last_heard + CLAIM_LIFETIME <= now;
-            let was_suspected = rival.is_suspected;
+            let was_reported_down = rival.is_reported_down;
             rival.last_heard = now;
-            rival.is_suspected = false;
+            rival.is_reported_down = false;
 
+            // A conflict with this host's own claim is resolved partly by how long it lasts, so each repeat matters.
             let competes_with_own_claim = self.own_claim.is_some();
-            return was_suspected || has_lapsed || competes_with_own_claim;
+            return was_reported_down || has_lapsed || competes_with_own_claim;
         }
 
         if self.is_owner() && claim.kind != ClaimKind::Taking {
-            // The sender has answered for the VIPs beside this host, so they must be announced again.
+            // Any kind but `Taking` means that the sender answers or has answered for the VIPs. Clients may have learnt
+            // its MAC address, so this host must announce the VIPs again.
             self.was_contested = true;
         }
         self.rival = Some(Rival::new(from, claim, now));
         true
     }
 
-    /// Whether to ignore `claim` from the agent `from`, because a third agent's claim takes
-    /// precedence. A claim of ownership must beat that of a live holder. A release counts only if
-    /// there is no such holder and no newer epoch.
+    /// Whether to ignore `claim` from the agent `from`, because a third agent's claim takes precedence. The strongest
+    /// claim so far is in `rival`, and its agent counts as the holder while it is alive and claims the Lease.
     fn is_superseded(&self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         let holder = self.live_rival_other_than(now, from, members);
         if claim.kind.is_active() {
-            // The newer epoch wins, and then the greater node name.
+            // A claim of ownership must beat the holder's. The newer epoch wins, and then the greater node name.
             return holder.is_some_and(|holder| {
                 !wins((claim.epoch, from), (holder.claim.epoch, &holder.node))
             });
         }
 
-        let ends_older_tenure = self
+        // The claim is a release. It is outdated if there is a holder, or if a third agent has claimed a newer epoch,
+        // even one that is no longer alive.
+        let is_newer_epoch_known = self
             .rival
             .as_ref()
             .is_some_and(|rival| rival.node != from && is_newer(rival.claim.epoch, claim.epoch));
-        holder.is_some() || ends_older_tenure
+        holder.is_some() || is_newer_epoch_known
     }
 
     /// The other agent that currently claims the Lease and is still heard, unless that is `node`.
@@ -444,7 +464,7 @@ impl Seat {
 
     /// Sends this host's claim at least once more.
     fn schedule_reply(&mut self) {
-        self.repeats_left = self.repeats_left.max(1);
+        self.transmissions_left = self.transmissions_left.max(1);
     }
 
     /// Whether all other agents that are heard, except the last holder, have announced that they
@@ -485,27 +505,28 @@ impl Seat {
         // A `Held` claim is backed by the Lease object, which the successor can read if it has the API server.
         let shows_in_lease = rival.claim.kind == ClaimKind::Held && members.reaches_api(successor);
         let shows_on_link = members.is_heard_on(&rival.node, &self.links);
-        !shows_in_lease && !shows_on_link && now < rival.expiry(self.duration)
+        !shows_in_lease && !shows_on_link && now < rival.expiry(self.lease_duration)
     }
 
-    pub(super) fn has_news(&self) -> bool {
-        self.repeats_left > 0 || self.must_send_veto
+    pub(super) fn has_claim_to_send(&self) -> bool {
+        self.transmissions_left > 0 || self.must_send_veto
     }
 
-    /// Takes the claims about this Lease for the next message to the other agents: a recent
-    /// release, this host's current claim, its failover delay and a pending veto.
+    /// Takes this host's statements (claims) about this Lease for the next message to the other agents: a recent
+    /// release, its current claim, its failover delay and a pending veto.
     pub(super) fn take_outgoing_claims(
         &mut self,
         now: Duration,
     ) -> impl Iterator<Item = Claim> + use<> {
-        self.repeats_left = self.repeats_left.saturating_sub(1);
+        // A change is sent in several messages, in case of packet loss. This is one of them.
+        self.transmissions_left = self.transmissions_left.saturating_sub(1);
         if self.is_claiming(ClaimKind::Kept) {
             // Record when the others were first told that this host keeps the Lease without renewing it.
-            self.kept_announced.get_or_insert(now);
+            self.kept_announced_at.get_or_insert(now);
         }
 
-        let release = match self.ended {
-            Some(ended) if self.announces_end && now < ended.at + CLAIM_LIFETIME => {
+        let release = match self.ended_tenure {
+            Some(ended) if self.may_announce_end && now < ended.at + CLAIM_LIFETIME => {
                 Some(ended.claim)
             }
             _ => None,
@@ -531,7 +552,7 @@ impl Seat {
     /// Whether to probe the link for a second owner of a Lease that this host keeps without
     /// renewing it. An agent that this host does not hear may have taken over if the Lease has
     /// expired or this host `is_isolated`.
-    pub(super) fn needs_kept_check(&self, now: Duration, is_isolated: bool) -> bool {
+    pub(super) fn needs_conflict_probe(&self, now: Duration, is_isolated: bool) -> bool {
         self.is_claiming(ClaimKind::Kept)
             && !self.links.is_empty()
             && (is_isolated || self.confirmed_until <= now)

@@ -16,7 +16,7 @@ use self::tenure::Tenure;
 use self::vacancy::Attempt;
 use super::candidate::{Observed, Permission};
 use super::claim::{CLAIM_LIFETIME, ClaimKind, LeaseId, is_newer, newest};
-use super::group::{Group, Members, Rival, Rule, Seat};
+use super::group::{Group, LeaseState, Members, Rival, Rule};
 use super::{Action, Answer, Candidate, Event, Now, Record, Standing};
 
 /// This host's state in the election for one Lease, as a member of a [`Group`].
@@ -27,21 +27,21 @@ pub struct Succession {
     tenure: Option<Tenure>,
     attempt: Attempt,
     /// Since when all requests have succeeded.
-    api_since: Option<Duration>,
+    api_up_since: Option<Duration>,
     /// When a request last succeeded.
-    api_answered: Option<Duration>,
+    api_answered_at: Option<Duration>,
     /// When the Lease was first read.
-    first_read: Option<Duration>,
+    first_read_at: Option<Duration>,
     claimed_holder: ClaimedHolder,
     /// A tenure has ended in the last step, whose actions close the fence.
-    has_ended: bool,
+    has_tenure_just_ended: bool,
     /// The last tenure ended because this host was ineligible, as without a carrier.
     was_interrupted: bool,
     /// The other agents take over without a release in the record, which cannot be written.
     skips_release: bool,
     /// A decision that the record does not explain, for the log.
-    decision: Option<String>,
-    wake: Duration,
+    decision_to_log: Option<String>,
+    next_step_at: Duration,
 }
 
 /// Who holds the Lease according to the other agents' claims.
@@ -57,10 +57,10 @@ enum ClaimedHolder {
 /// The inputs and outputs of one step.
 struct Step<'a> {
     now: Now,
-    seat: &'a mut Seat,
+    lease_state: &'a mut LeaseState,
     members: &'a Members,
     actions: Vec<Action>,
-    wake: Duration,
+    next_step_at: Duration,
 }
 
 impl Step<'_> {
@@ -73,14 +73,14 @@ impl Step<'_> {
     /// Schedules another step for `time`, unless that has passed.
     fn wake_at(&mut self, time: Duration) {
         if self.now.boot < time {
-            self.wake = self.wake.min(time);
+            self.next_step_at = self.next_step_at.min(time);
         }
     }
 
     /// The strongest claim of another agent to this Lease, if that agent is still heard. Schedules
     /// another step for when the claim lapses.
     fn live_rival(&mut self) -> Option<Rival> {
-        let rival = self.seat.rival.clone()?;
+        let rival = self.lease_state.rival.clone()?;
         if !rival.is_live(self.now.boot, self.members) {
             return None;
         }
@@ -96,15 +96,15 @@ impl Succession {
             lease,
             tenure: None,
             attempt: Attempt::default(),
-            api_since: None,
-            api_answered: None,
-            first_read: None,
+            api_up_since: None,
+            api_answered_at: None,
+            first_read_at: None,
             claimed_holder: ClaimedHolder::Unknown,
-            has_ended: false,
+            has_tenure_just_ended: false,
             was_interrupted: false,
             skips_release: false,
-            decision: None,
-            wake: Duration::MAX,
+            decision_to_log: None,
+            next_step_at: Duration::MAX,
         }
     }
 
@@ -115,21 +115,21 @@ impl Succession {
 
     /// When [`Event::Wake`] is due, since the host's boot.
     pub fn wake(&self) -> Duration {
-        self.wake.min(self.candidate.wake())
+        self.next_step_at.min(self.candidate.wake())
     }
 
     /// Whether this host has released the Lease, and has nothing more to write or announce.
     pub fn is_out(&self) -> bool {
-        (self.candidate.is_out() || self.skips_release) && !self.has_ended
+        (self.candidate.is_out() || self.skips_release) && !self.has_tenure_just_ended
     }
 
     pub(super) fn take_decision(&mut self) -> Option<String> {
-        self.decision.take()
+        self.decision_to_log.take()
     }
 
-    /// Whether this host owns the Lease at `now`, and otherwise who does. Other agents' messages
-    /// take precedence over the Lease object when they are more recent.
+    /// This host's role at `now`: whether it owns the Lease, and otherwise who does.
     pub fn standing(&self, now: Duration) -> Standing {
+        // The tenure is this host's claim to the Lease. It has a term while the kernel answers for the VIPs.
         if let Some(term) = self.tenure.as_ref().and_then(Tenure::term)
             && now < term.until
         {
@@ -139,6 +139,7 @@ impl Succession {
         let holder = match &self.claimed_holder {
             ClaimedHolder::Node(node) => Some(node.clone()),
             ClaimedHolder::Nobody => None,
+            // No other agent has claimed the Lease, or the Lease object is more recent than the claim.
             ClaimedHolder::Unknown => self.recorded_holder(),
         };
         Standing::Follower { holder }
@@ -161,9 +162,15 @@ impl Succession {
     /// Advances the election for this Lease with an event, and returns the actions to execute before the next step.
     /// Call it with [`Event::Wake`] for the Leases of [`Group::take_changed`].
     pub fn step(&mut self, now: Now, event: Event, group: &mut Group) -> Vec<Action> {
-        group.with_seat(self.lease, |seat, members| {
-            seat.duration = self.candidate.timing.lease;
-            let mut step = Step { now, seat, members, actions: Vec::new(), wake: Duration::MAX };
+        group.with_lease_state(self.lease, |lease_state, members| {
+            lease_state.lease_duration = self.candidate.timing.lease;
+            let mut step = Step {
+                now,
+                lease_state,
+                members,
+                actions: Vec::new(),
+                next_step_at: Duration::MAX,
+            };
             self.run_step(&mut step, event);
             step.actions
         })
@@ -174,8 +181,8 @@ impl Succession {
     fn run_step(&mut self, step: &mut Step<'_>, event: Event) {
         // If the previous step has ended a tenure, its actions have stopped the kernel from answering for the VIPs by
         // now. So the other agents may be told.
-        if std::mem::take(&mut self.has_ended) {
-            step.seat.announce_end();
+        if std::mem::take(&mut self.has_tenure_just_ended) {
+            step.lease_state.announce_end();
         }
 
         self.follow_record(step, event);
@@ -183,10 +190,12 @@ impl Succession {
         self.candidate.set_permission(step.now, permission);
         self.candidate.send_due_request(step.now, &mut step.actions);
 
+        // Store these for `standing` and `is_out`, which have no access to the other agents' claims.
         self.claimed_holder = self.holder_by_claims(step);
         self.skips_release = self.can_leave_without_release(step);
         // A tenure that has just ended is announced by the next step, which is therefore due at once.
-        self.wake = if self.has_ended { step.now.boot } else { step.wake };
+        self.next_step_at =
+            if self.has_tenure_just_ended { step.now.boot } else { step.next_step_at };
     }
 
     /// Advances this host's tenure (its uninterrupted claim to the Lease) if it has one, and otherwise its progress
@@ -209,8 +218,8 @@ impl Succession {
     /// over without a release in the Lease object.
     fn can_leave_without_release(&self, step: &Step<'_>) -> bool {
         !self.candidate.is_eligible
-            && step.seat.api_failed.is_some()
-            && !matches!(step.members.rule(step.now.boot, &step.seat.links), Rule::Strict(_))
+            && step.lease_state.api_failing_since.is_some()
+            && !matches!(step.members.rule(step.now.boot, &step.lease_state.links), Rule::Strict(_))
     }
 
     /// Passes an event to the state machine that reads and writes the Lease object (the candidate), and applies the
@@ -224,23 +233,27 @@ impl Succession {
         self.candidate.apply_event(step.now, event, &mut candidate_actions);
 
         // A watch event during an outage suggests that the API server is back.
-        if is_watch_event && !step.seat.has_api {
+        if is_watch_event && !step.lease_state.has_api {
             self.candidate.retry_soon(step.now);
         }
         if self.candidate.observed.is_some() {
-            self.first_read.get_or_insert(step.now.boot);
+            // The Lease has been read at least once.
+            self.first_read_at.get_or_insert(step.now.boot);
         }
 
-        step.seat.is_eligible = self.candidate.is_eligible || self.tenure.is_some();
+        // A host that has become ineligible counts as eligible until its claim (the tenure) has ended.
+        step.lease_state.is_eligible = self.candidate.is_eligible || self.tenure.is_some();
         self.note_release(step, previous_record.as_ref());
-        step.seat.is_foreign = self.is_held_outside_group(step.members);
+        step.lease_state.has_foreign_holder = self.is_held_outside_group(step.members);
 
-        // API requests are passed on as they are. The candidate's instructions for the kernel are not, because
-        // whether this host answers for the VIPs also depends on the other agents.
+        // The candidate's instructions for the kernel are not passed on as they are, because whether this host answers
+        // for the VIPs also depends on the other agents.
         for action in candidate_actions {
             match action {
+                // The API server has accepted an acquisition or renewal.
                 Action::Offer(term) => self.on_write_confirmed(step, term),
                 Action::Withdraw => self.on_term_withdrawn(step),
+                // An API request.
                 Action::Ask(_) => step.actions.push(action),
             }
         }
@@ -262,11 +275,13 @@ impl Succession {
             return;
         }
 
-        // The release is not the agent's if the agent claims a newer epoch. Nor need it be if the agent keeps the VIPs
-        // without the API server (`Kept`), because the Lease object may then have had another holder in that epoch.
-        if let Some(rival) = &mut step.seat.rival
+        let released_epoch = record.transitions;
+
+        // Two kinds of claim survive the release. One has a newer epoch than the released one. The other is `Kept`: its
+        // agent answers without writing the Lease, so the release may be another holder's.
+        if let Some(rival) = &mut step.lease_state.rival
             && rival.claim.kind != ClaimKind::Kept
-            && !is_newer(rival.claim.epoch, record.transitions)
+            && !is_newer(rival.claim.epoch, released_epoch)
         {
             rival.claim.kind = ClaimKind::Released;
         }
@@ -277,21 +292,23 @@ impl Succession {
     fn note_api_state(&mut self, step: &mut Step<'_>, event: &Event) {
         let now = step.now.boot;
         match event {
+            // A request has failed or timed out.
             Event::Answered(Answer::Lost) => {
-                self.api_since = None;
-                step.seat.api_failed.get_or_insert(now);
+                self.api_up_since = None;
+                step.lease_state.api_failing_since.get_or_insert(now);
             }
-            // A watch may work while requests time out.
-            Event::Heard(_) if step.seat.api_failed.is_some() => {}
+            // A watch event (`Heard`) does not end an outage, because a watch may work while requests time out.
+            Event::Heard(_) if step.lease_state.api_failing_since.is_some() => {}
             Event::Answered(_) | Event::Heard(_) => {
-                self.api_since.get_or_insert(now);
-                self.api_answered = Some(now);
-                step.seat.api_failed = None;
+                self.api_up_since.get_or_insert(now);
+                self.api_answered_at = Some(now);
+                step.lease_state.api_failing_since = None;
             }
+            // Timers and changes of this host's settings say nothing about the API server.
             Event::Wake | Event::Fit(_) | Event::Waits(_) => {}
         }
 
-        step.seat.has_api = self.api_since.is_some();
+        step.lease_state.has_api = self.api_up_since.is_some();
     }
 
     /// The last record that was read; the Lease may have been deleted since.
@@ -313,10 +330,11 @@ impl Succession {
 
     /// The strongest claim of another agent to this Lease, unless the Lease object supersedes it.
     fn current_rival(&self, step: &Step<'_>) -> Option<Rival> {
-        let rival = step.seat.rival.as_ref()?;
+        let rival = step.lease_state.rival.as_ref()?;
 
-        // This host may have written an epoch to the Lease while the agent took the same epoch without the API server.
-        // The Lease object then proves nothing, and the agent's claim counts until its term has expired.
+        // Two hosts can have the same epoch (`transitions`): this one by writing the Lease, and the other agent by
+        // taking over without the API server (`Kept`). The Lease object then proves nothing, and the agent's claim
+        // counts until it has expired.
         let may_still_answer = rival.claim.kind == ClaimKind::Kept
             && self.candidate.holds_lease()
             && self.record().is_some_and(|record| record.transitions == rival.claim.epoch)
@@ -335,19 +353,19 @@ impl Succession {
             return ClaimedHolder::Node(node);
         }
 
-        // The agent has given the Lease up. That is the latest news, unless the API server answers and the Lease object
-        // no longer names that agent.
+        // The agent has given the Lease up. That is the latest news if this host cannot read the Lease object, or if
+        // the object still names that agent.
         let is_release_current =
-            !step.seat.has_api || self.record().is_some_and(|record| record.holder == node);
+            !step.lease_state.has_api || self.record().is_some_and(|record| record.holder == node);
         if is_release_current { ClaimedHolder::Nobody } else { ClaimedHolder::Unknown }
     }
 
     /// When another agent, the gateway or the API server was last heard.
     fn last_witness(&self, step: &Step<'_>) -> Option<Duration> {
-        step.members.witness_heard().max(self.api_answered)
+        step.members.witness_heard().max(self.api_answered_at)
     }
 
     fn newest_epoch(&self, step: &Step<'_>) -> Option<u32> {
-        newest([step.seat.highest_epoch, self.record().map(|record| record.transitions)])
+        newest([step.lease_state.highest_epoch, self.record().map(|record| record.transitions)])
     }
 }

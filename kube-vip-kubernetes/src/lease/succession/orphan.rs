@@ -29,14 +29,14 @@ impl OrphanWatch {
     /// term ends. While this is suspected, link probes are requested periodically.
     pub(super) fn poll(&mut self, step: &mut Step<'_>, takeover: Duration) -> bool {
         let now = step.now.boot;
-        let may_be_answering =
-            orphan_expiry(step, takeover).is_some_and(|expiry| !step.reached_or_wake_at(expiry));
-        if !may_be_answering {
+        let has_stopped =
+            orphan_expiry(step, takeover).is_none_or(|expiry| step.reached_or_wake_at(expiry));
+        if has_stopped {
             self.returned_at = None;
             return false;
         }
 
-        // If its agent is running after all, that is heard soon and yields.
+        // The previous owner's agent may be running after all. Give it time to be heard and to yield.
         let agent_deadline = *self.returned_at.get_or_insert(now) + AGENT_TIMEOUT;
         if !step.reached_or_wake_at(agent_deadline) {
             return false;
@@ -44,12 +44,13 @@ impl OrphanWatch {
 
         // That kernel stops answering early after a reboot or with a new agent, so keep asking the link for the VIPs.
         if self.next_check <= now {
-            step.seat.wants_check = true;
+            step.lease_state.wants_link_probe = true;
             self.next_check = now + CHECK_INTERVAL;
         }
         step.wake_at(self.next_check);
 
-        let Some(check) = step.seat.check else { return false };
+        let Some(check) = step.lease_state.last_link_probe else { return false };
+        // Only a probe from after that wait counts, and only if a node has really replied (not `Unknown`).
         check.started >= agent_deadline
             && matches!(check.responder, Some(Responder::Agent | Responder::Node))
     }
@@ -58,9 +59,9 @@ impl OrphanWatch {
 /// When the previous owner's kernel stops answering for the VIPs by itself. `None` unless it runs
 /// without an agent: the host answers probes, but no message has come since the `takeover`.
 fn orphan_expiry(step: &Step<'_>, takeover: Duration) -> Option<Duration> {
-    let rival = step.seat.rival.as_ref()?;
+    let rival = step.lease_state.rival.as_ref()?;
     let is_silent_owner = rival.claim.kind.is_active() && rival.last_heard < takeover;
     let is_orphan =
         is_silent_owner && !rival.is_down(step.members) && !step.members.lacks_probes(&rival.node);
-    is_orphan.then(|| rival.expiry(step.seat.duration))
+    is_orphan.then(|| rival.expiry(step.lease_state.lease_duration))
 }

@@ -100,7 +100,7 @@ impl Tenure {
         self.confirmed_until = Some(until);
         self.kept_since = None;
         self.outdated_since = None;
-        step.seat.confirmed_until = until;
+        step.lease_state.confirmed_until = until;
 
         let Some(current_deadline) = self.answers_until else { return };
         if is_routine_renewal {
@@ -117,49 +117,57 @@ impl Tenure {
     /// repeatedly found a node that answers without sending claims, as Go kube-vip does. One reply is not enough,
     /// because it may come from an agent whose claim is about to arrive.
     fn detect_other_responder(&mut self, step: &Step<'_>, since: Duration) -> bool {
-        if let Some(probe) = step.seat.check
+        if let Some(probe) = step.lease_state.last_link_probe
             && probe.started >= since
             && probe.responder == Some(Responder::Node)
         {
             let first_reply = *self.first_foreign_reply.get_or_insert(probe.started);
-            return first_reply + HEARTBEAT / 2 <= probe.started;
+            // The owner probes once per heartbeat, so a gap of half of one tells a later probe from the first.
+            let min_gap = HEARTBEAT / 2;
+            return first_reply + min_gap <= probe.started;
         }
 
         self.first_foreign_reply = None;
         false
     }
 
-    /// Whether this host may complete a takeover without the API server: either the agents share
-    /// the VIPs' link, or a majority has been heard after the claim reached it. Older messages
+    /// Whether this host may complete a takeover without the API server. If the agents share the VIPs' link, its probe
+    /// of that link suffices. Otherwise a majority must have been heard after the claim reached it. Older messages
     /// prove nothing, because this host may just have been cut off.
     fn is_acknowledged(&self, step: &Step<'_>) -> bool {
         let now = step.now.boot;
         let members = step.members;
-        let links = &step.seat.links;
+        let links = &step.lease_state.links;
 
-        // The claim was made one `TAKEOVER_DELAY` before `start`. Allow 2/5 of that for it to reach the other agents.
+        // The claim was made one `TAKEOVER_DELAY` before `start`. It counts as delivered once only 3/5 of that are
+        // left.
         let claim_delivered = self.start.saturating_sub(TAKEOVER_DELAY * 3 / 5);
+        // Without a shared link, `last_connected_at` is when a majority was last heard.
         members.rule(now, links) == Rule::Link
             || members.last_connected_at(now, links) >= Some(claim_delivered)
     }
 
-    /// Whether this host's takeover has no competitor: it has sent its claim and listened for
-    /// others, and every agent that was also taking over has withdrawn, died or run out of time.
-    fn is_unopposed(step: &mut Step<'_>) -> bool {
-        let seat = &*step.seat;
+    /// Whether this host's takeover has no competitor: it has sent its claim and listened for others, and every agent
+    /// that was also taking over has withdrawn, died or run out of time. Schedules another step for when the last one
+    /// runs out of time.
+    fn poll_competitors_gone(step: &mut Step<'_>) -> bool {
+        let lease_state = &*step.lease_state;
         let members = step.members;
-        let has_listened = seat.is_claiming(ClaimKind::Taking) && seat.contest.is_complete();
+        let has_listened =
+            lease_state.is_claiming(ClaimKind::Taking) && lease_state.contest.is_complete();
         if !has_listened && !members.is_empty() {
             return false;
         }
 
         // A competitor that has fallen silent may have begun to answer for the VIPs, so wait for its term to end.
         let mut last_expiry = None;
-        for (node, heard) in seat.contest.contenders() {
+        for (node, last_heard_at) in lease_state.contest.contenders() {
             // Failed probes are trusted only for a host that is known to be on the VIPs' link.
-            let is_dead = members.is_down(node) && members.is_heard_on(node, &seat.links);
+            let is_dead = members.is_down(node) && members.is_heard_on(node, &lease_state.links);
             if !is_dead {
-                last_expiry = last_expiry.max(Some(heard + HEARTBEAT + seat.duration));
+                // It may have extended its term for up to one heartbeat after its last message.
+                let expiry = last_heard_at + HEARTBEAT + lease_state.lease_duration;
+                last_expiry = last_expiry.max(Some(expiry));
             }
         }
         last_expiry.is_none_or(|expiry| step.reached_or_wake_at(expiry))
@@ -198,7 +206,7 @@ impl Succession {
         epoch: u32,
         unwitnessed: Option<Unwitnessed>,
     ) {
-        self.decision = Some(describe_takeover(step));
+        self.decision_to_log = Some(describe_takeover(step));
 
         let tenure = Tenure::new(epoch, step.now.boot + TAKEOVER_DELAY, self.record().cloned());
         self.tenure = Some(Tenure { has_probed_link: true, unwitnessed, ..tenure });
@@ -208,7 +216,7 @@ impl Succession {
         }
 
         // Listen for competing claims for this long after sending the own one.
-        step.seat.contest.delay = TAKEOVER_DELAY;
+        step.lease_state.contest.delay = TAKEOVER_DELAY;
         self.update_tenure(step);
     }
 
@@ -216,15 +224,17 @@ impl Succession {
     /// uninterrupted claim) if there is none, and records that the Lease object backs `term`.
     pub(super) fn on_write_confirmed(&mut self, step: &mut Step<'_>, term: Term) {
         let epoch = term.epoch as u32;
-        let has_probed_link = self.attempt.has_passed_check();
+        let has_probed_link = self.attempt.has_passed_link_probe();
         let tenure = self.tenure.get_or_insert_with(|| {
-            // This host need not listen for competing claims. Only agents without the API server can still compete, and
-            // they listen for its claim.
-            step.seat.contest.delay = Duration::ZERO;
+            // Listen for competing claims for no time at all. Only agents without the API server can still compete, and
+            // they listen for this host's claim.
+            step.lease_state.contest.delay = Duration::ZERO;
+            // Only a takeover without a write has a record that it has yet to replace.
             let replaced_record = None;
             Tenure { has_probed_link, ..Tenure::new(epoch, step.now.boot, replaced_record) }
         });
 
+        // A takeover that is not written yet writes only its own epoch. A write with another one was sent before it.
         let is_late_write_of_earlier_tenure =
             tenure.confirmed_until.is_none() && tenure.epoch != epoch;
         if !is_late_write_of_earlier_tenure {
@@ -242,13 +252,15 @@ impl Succession {
     /// Which writes to the Lease object this host may make during its `tenure`, the period in which it claims the
     /// Lease.
     pub(super) fn write_permission(&self, tenure: &Tenure) -> Permission {
-        let is_recorded = tenure.confirmed_until.is_some();
+        // The API server has accepted a write of this tenure at some time. `holds_lease` tells whether the Lease object
+        // still names this host.
+        let was_ever_written = tenure.confirmed_until.is_some();
 
-        if !is_recorded && tenure.unwitnessed.is_some() {
+        if !was_ever_written && tenure.unwitnessed.is_some() {
             // This host took over while it heard no agent, gateway or API server, so it may be the one that is cut off.
             Permission::None
-        } else if is_recorded && self.candidate.holds_lease() {
-            // These are ordinary renewals, which need no minimum epoch.
+        } else if was_ever_written && self.candidate.holds_lease() {
+            // Ordinary renewals: a Lease counts as free for its own holder, and needs no minimum epoch.
             Permission::WhenFree(None)
         } else {
             // The Lease does not show this host's claim, so overwrite it.
@@ -257,45 +269,48 @@ impl Succession {
     }
 
     /// Advances this host's tenure (its uninterrupted claim to the Lease), if it has one, and then announces the
-    /// resulting claim or ends the tenure. Sets a log message (`decision`) when the host yields or misses a renewal.
+    /// resulting claim or ends the tenure. Sets a log message when the host yields or misses a renewal.
     pub(super) fn update_tenure(&mut self, step: &mut Step<'_>) {
         let Some(mut tenure) = self.tenure.take() else { return };
         let was_confirmed = tenure.is_confirmed();
         let outcome = self.advance_tenure(step, &mut tenure);
+        let is_ending = outcome.is_err();
 
+        // An ineligible host stops because of that, and not because of another agent's claim.
         if let Some(Rival { node, .. }) = step.live_rival()
-            && outcome.is_err()
+            && is_ending
             && self.candidate.is_eligible
         {
-            self.decision = Some(format!("yielding to the claim of {node}"));
+            self.decision_to_log = Some(format!("yielding to the claim of {node}"));
         } else if was_confirmed && !tenure.is_confirmed() {
-            self.decision = Some(describe_overdue_renewal(step));
+            self.decision_to_log = Some(describe_overdue_renewal(step));
         }
 
         let claim = tenure.claim();
         self.tenure = Some(tenure);
         match outcome {
-            Ok(()) => step.seat.announce(Some(claim)),
+            Ok(()) => step.lease_state.announce(Some(claim)),
             Err(final_claim_kind) => self.end_tenure(step, final_claim_kind),
         }
     }
 
-    /// Ends this host's claim to the Lease, and stops answering for the VIPs. The next step tells
-    /// the other agents, with a claim of this `kind`.
+    /// Ends this host's claim to the Lease, and stops answering for the VIPs. The other agents are told with a claim of
+    /// this `kind`, but only in the state machine's next step, when the kernel has stopped.
     fn end_tenure(&mut self, step: &mut Step<'_>, kind: ClaimKind) {
         let Some(mut tenure) = self.tenure.take() else { return };
         let epoch = tenure.claimed_epoch();
         tenure.stop_answering(step);
-        step.seat.end(step.now.boot, Claim { kind, epoch });
+        step.lease_state.end(step.now.boot, Claim { kind, epoch });
 
         self.attempt = Attempt::default();
-        self.has_ended = true;
+        self.has_tenure_just_ended = true;
+        // A host that stops only for being ineligible, as without a carrier, is preferred when it returns.
         self.was_interrupted = !self.candidate.is_eligible;
     }
 
-    /// Decides whether this host's claim to the Lease survives, given its deadline, the Lease
-    /// object and other agents' claims. If so, it starts or continues to answer for the VIPs. An
-    /// error ends the claim, and is the kind of message that announces this.
+    /// Decides whether this host's claim to the Lease survives, given its deadline, the Lease object and other agents'
+    /// claims. If so, it starts or continues to answer for the VIPs. If not, the error is the kind of message to send
+    /// to the other agents.
     fn advance_tenure(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
         if !self.candidate.is_eligible
             || tenure.answers_until.is_some_and(|until| step.reached_or_wake_at(until))
@@ -312,7 +327,8 @@ impl Succession {
             None => tenure.contested_since = None,
         }
 
-        // A takeover that was made in isolation becomes an ordinary one once the network has been back for a while.
+        // A takeover is unwitnessed if this host heard no agent, gateway or API server (no witness) at the time. It
+        // becomes an ordinary one a while after a witness is heard again.
         let last_witness = self.last_witness(step);
         if let Some(unwitnessed) = &mut tenure.unwitnessed
             && unwitnessed.poll_end(step, last_witness)
@@ -327,15 +343,17 @@ impl Succession {
         }
 
         if tenure.answers_until.is_some() {
-            self.keep_if_overdue(step, tenure)
+            self.keep_vips_if_renewal_overdue(step, tenure)
         } else {
             self.start_answering(step, tenure, rival.as_ref())
         }
     }
 
-    /// Lets the kernel start to answer for the VIPs, once no other host can be answering. Until
-    /// then it returns `Ok` without doing so. An error gives up the claim, because the Lease has
-    /// expired or the takeover has taken too long.
+    /// Lets the kernel start to answer for the VIPs, once no other host can be answering. Until then it returns `Ok`
+    /// without doing so.
+    ///
+    /// It gives up if the Lease has expired or the takeover has taken too long. The error is then the kind of message
+    /// to send to the other agents.
     fn start_answering(
         &self,
         step: &mut Step<'_>,
@@ -348,8 +366,8 @@ impl Succession {
             return Err(ClaimKind::Released);
         }
 
-        // Wait while another agent (the rival) answers for the VIPs. Unless a link probe has ruled it out, also wait
-        // while a silent previous owner may.
+        // Wait while another agent answers for the VIPs; `rival` is never one that has released them. The kernel of a
+        // silent previous owner may answer too, unless a link probe has ruled that out.
         let rival_answers = rival.is_some_and(|rival| rival.claim.kind != ClaimKind::Taking);
         let other_may_answer =
             rival_answers || (!tenure.has_probed_link && self.may_silent_owner_answer(step));
@@ -363,44 +381,47 @@ impl Succession {
         if has_takeover_timed_out {
             return Err(ClaimKind::Released);
         }
-        if !Tenure::is_unopposed(step) {
+        // Also wait for the agents that were taking over at the same time.
+        if !Tenure::poll_competitors_gone(step) {
             return Ok(());
         }
 
+        // `None` means that neither the API server nor a majority has confirmed the takeover yet.
         let Some(until) = self.begin_first_term(step, tenure) else { return Ok(()) };
         tenure.answer_until(step, until);
         step.wake_at(until);
 
-        self.keep_if_overdue(step, tenure)
+        self.keep_vips_if_renewal_overdue(step, tenure)
     }
 
-    /// Returns until when this host may answer for the VIPs at first. That needs either a confirmed
-    /// write of the Lease or the other agents' acknowledgement of the takeover; `None` if it has
-    /// neither yet.
+    /// Returns the first deadline until which this host may answer for the VIPs. It needs either a confirmed write of
+    /// the Lease, or the other agents' acknowledgement of the takeover. Returns `None` if it has neither yet.
     fn begin_first_term(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Option<Duration> {
         let now = step.now.boot;
         match tenure.confirmed_until {
             Some(until) => Some(until),
             None if tenure.is_acknowledged(step) => {
-                // This host owns the Lease without having written it, which it announces as `Kept`.
+                // `kept_since` marks ownership without a write of the Lease.
                 tenure.kept_since = Some(now);
                 Some(now + self.full_term())
             }
             None => {
                 // Look again soon for the majority's acknowledgement.
-                step.wake_at(now + TAKEOVER_DELAY / 10);
+                let poll_interval = TAKEOVER_DELAY / 10;
+                step.wake_at(now + poll_interval);
                 None
             }
         }
     }
 
-    /// Whether the kernel of a previous owner, which kept the VIPs without renewing the Lease, may
-    /// still answer although its agent has fallen silent. If so, schedules a step for the end of
-    /// its term.
+    /// Whether the kernel of the previous owner may still answer for the VIPs, although its agent has fallen silent.
+    /// That matters only if the owner answered without renewing the Lease (`Kept`). If so, schedules a step for the end
+    /// of its term.
     fn may_silent_owner_answer(&self, step: &mut Step<'_>) -> bool {
-        let Some(rival) = &step.seat.rival else { return false };
+        let Some(rival) = &step.lease_state.rival else { return false };
+        // Failed probes are trusted only for a host that has been heard on the VIPs' link before.
         let is_dead = step.members.is_down(&rival.node)
-            && step.members.is_heard_on(&rival.node, &step.seat.links);
+            && step.members.is_heard_on(&rival.node, &step.lease_state.links);
         if rival.claim.kind != ClaimKind::Kept || is_dead {
             return false;
         }
@@ -424,9 +445,12 @@ impl Succession {
             return self.candidate.has_namesake();
         }
 
-        // A release or another agent's record with an older epoch is outdated, or comes from a restored etcd.
-        let is_from_group = record.holder.is_empty() || step.members.contains(&record.holder);
-        if is_from_group && is_newer(tenure.epoch, record.transitions) {
+        // Ignore an older epoch: the record is outdated, or etcd was restored from a backup. That does not apply to a
+        // holder outside the group of agents, such as Go kube-vip.
+        let is_released_or_from_agent =
+            record.holder.is_empty() || step.members.contains(&record.holder);
+        let recorded_epoch = record.transitions;
+        if is_released_or_from_agent && is_newer(tenure.epoch, recorded_epoch) {
             return false;
         }
 
@@ -435,26 +459,27 @@ impl Succession {
         has_written_lease || !self.takeover_may_overwrite(step, tenure, record)
     }
 
-    /// Whether this host's takeover (`tenure`) may overwrite a Lease `record` that does not name it: if that stems from
-    /// the holder that it is taking over from, or from an agent with a weaker claim.
+    /// Whether this host's takeover (`tenure`) may overwrite a Lease `record` that does not name this host. It may if
+    /// the record is that of the holder being replaced, or of an agent with a weaker claim.
     fn takeover_may_overwrite(&self, step: &Step<'_>, tenure: &Tenure, record: &Record) -> bool {
         let replaced = tenure.replaced_record.as_ref();
         if !step.members.contains(&record.holder) {
-            // A holder outside the group, such as Go kube-vip, hears no claims and answers again once it has renewed.
-            // So its record must be unchanged.
+            // A holder outside the group, such as Go kube-vip, does not hear of the takeover. If it has renewed the
+            // Lease meanwhile, it still serves the VIPs. So its record must be unchanged.
             return replaced == Some(record);
         }
 
         let is_replaced_holder = replaced.is_some_and(|replaced| {
             replaced.holder == record.holder && replaced.transitions == record.transitions
         });
+        let recorded_epoch = record.transitions;
         is_replaced_holder
-            || wins((tenure.epoch, &self.candidate.name), (record.transitions, &record.holder))
+            || wins((tenure.epoch, &self.candidate.name), (recorded_epoch, &record.holder))
     }
 
-    /// Decides between this host's claim to the Lease and that of another live agent, the `rival`.
-    /// The newer epoch is stronger, and then the greater node name; it also matters which of them
-    /// already answers for the VIPs. An error means that this host has lost.
+    /// Decides between this host's claim to the Lease and that of another live agent, the `rival`. The newer epoch is
+    /// stronger, and then the greater node name; it also matters which of them already answers for the VIPs. If this
+    /// host loses, the error is the kind of message to send to the other agents.
     fn resolve_conflict(
         &self,
         step: &mut Step<'_>,
@@ -467,10 +492,11 @@ impl Succession {
         // A `Taking` claim announces a takeover whose host does not answer yet.
         let rival_answers = rival.claim.kind != ClaimKind::Taking;
 
+        let has_written_lease = tenure.confirmed_until.is_some();
         let loses = match (self_answers, rival_answers) {
-            // The holder is alive after all, or another successor was faster. This host persists only
-            // if it has written the Lease and is stronger, since the rival then yields.
-            (false, true) => tenure.confirmed_until.is_none() || is_rival_stronger,
+            // The holder is alive after all, or another successor was faster. This host loses unless it has both
+            // written the Lease and the stronger claim.
+            (false, true) => !has_written_lease || is_rival_stronger,
             // An owner yields to a takeover only for a newer epoch.
             (true, false) => is_newer(rival.claim.epoch, tenure.claimed_epoch()),
             // Both are taking over, or both answer.
@@ -482,8 +508,8 @@ impl Succession {
         }
 
         if self_answers && rival_answers {
-            // A weaker rival that keeps answering cannot hear this host, so this host stops
-            // instead.
+            // A weaker rival should yield. If it still sends claims `CONCEDE_AFTER` later, it cannot hear this host, so
+            // this host stops instead.
             let contested_since = *tenure.contested_since.get_or_insert(step.now.boot);
             if contested_since + CONCEDE_AFTER <= rival.last_heard {
                 tenure.concede(step)?;
@@ -492,9 +518,15 @@ impl Succession {
         Ok(())
     }
 
-    /// Keeps answering for the VIPs without the API server once a Lease renewal is overdue. An error ends this host's
-    /// ownership, because another host answers or is better placed to.
-    fn keep_if_overdue(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
+    /// Keeps answering for the VIPs without the API server once a Lease renewal is overdue.
+    ///
+    /// This host gives up if another host answers or is better placed to. The error is then the kind of message to send
+    /// to the other agents.
+    fn keep_vips_if_renewal_overdue(
+        &self,
+        step: &mut Step<'_>,
+        tenure: &mut Tenure,
+    ) -> Result<(), ClaimKind> {
         if let Some(confirmed_until) = tenure.confirmed_until
             && !step.reached_or_wake_at(self.renewal_overdue_at(confirmed_until))
         {
@@ -502,12 +534,13 @@ impl Succession {
         }
         let kept_since = *tenure.kept_since.get_or_insert(step.now.boot);
 
-        // Yield to a node that answers without claiming, such as Go kube-vip. The exception is a previous owner that
-        // has lost its agent (an orphan): its kernel stops by itself, and this host must be there to replace it.
+        // Yield to a node that replies to link probes for the VIPs but sends no messages, such as Go kube-vip. The
+        // exception is a previous owner that has lost its agent (an orphan): its kernel stops by itself, and this host
+        // must be there to replace it.
         if !tenure.orphan.is_suspected() && tenure.detect_other_responder(step, kept_since) {
             return Err(ClaimKind::Displaced);
         }
-        self.release_if_outdated(step, tenure)?;
+        self.release_if_others_have_api(step, tenure)?;
 
         self.extend_kept_term(step, tenure, kept_since);
         Ok(())
@@ -526,17 +559,22 @@ impl Succession {
     fn extend_kept_term(&self, step: &mut Step<'_>, tenure: &mut Tenure, kept_since: Duration) {
         let now = step.now.boot;
         let term = self.full_term();
+        // Extend at least five times per term.
         let extension_interval = self.candidate.timing.retry.min(term / 5);
 
         // The evidence must be newer than this host's announcement that it keeps the Lease, or the other agents may not
         // know of that. Messages are paced, so the announcement can be later than `kept_since`.
-        if let Some(announced_at) = step.seat.kept_announced
-            && let Some(connected_at) = step.members.last_connected_at(now, &step.seat.links)
+        if let Some(announced_at) = step.lease_state.kept_announced_at
+            && let Some(connected_at) = step.members.last_connected_at(now, &step.lease_state.links)
             && connected_at >= announced_at.max(kept_since)
         {
             let new_deadline = connected_at + term;
+
+            // Skip small gains, so that not every message causes a write to the kernel.
+            let min_gain = extension_interval / 2;
+            let threshold = new_deadline - min_gain;
             let is_worth_extending =
-                tenure.answers_until <= Some(new_deadline - extension_interval / 2);
+                tenure.answers_until.is_none_or(|deadline| deadline <= threshold);
             if is_worth_extending {
                 tenure.answer_until(step, new_deadline);
             }
@@ -545,15 +583,20 @@ impl Succession {
         step.wake_at(now + extension_interval);
     }
 
-    /// Gives up the VIPs, by returning an error, if other agents reach the API server while this
-    /// host does not. It does so after one and a half terms, or at once if one of them is a better
-    /// owner.
-    fn release_if_outdated(&self, step: &Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
+    /// Gives up the VIPs if other agents reach the API server while this host does not. It does so after one and a half
+    /// terms, or at once if one of them is a better owner. The error is the kind of message to send to the other
+    /// agents.
+    fn release_if_others_have_api(
+        &self,
+        step: &Step<'_>,
+        tenure: &mut Tenure,
+    ) -> Result<(), ClaimKind> {
         let now = step.now.boot;
         let term = self.full_term();
 
         // This host's view of the cluster is outdated while only other agents reach the API server.
-        let is_outdated = !step.seat.has_api && step.members.any_other_has_api(now, None);
+        let is_outdated = !step.lease_state.has_api
+            && step.members.any_other_has_api(now, /* except */ None);
         if !is_outdated {
             tenure.outdated_since = None;
             return Ok(());
@@ -563,9 +606,10 @@ impl Succession {
         let outdated_since = *tenure.outdated_since.get_or_insert(now);
         let may_be_deleted = outdated_since + term * 3 / 2 <= now;
 
-        // A host gives others a head start if it is a poor owner, as when its own API server is down.
+        // Only a poor owner hands over early, such as a host whose own API server is down.
+        let is_poor_owner = self.candidate.gives_others_head_start;
         let has_better_owner =
-            self.candidate.gives_head_start && step.seat.has_better_owner(now, step.members);
+            is_poor_owner && step.lease_state.has_better_owner(now, step.members);
         if may_be_deleted || has_better_owner {
             return Err(ClaimKind::Released);
         }
@@ -580,7 +624,7 @@ impl Succession {
 
 /// The log message for a takeover, which says what has become of the previous holder.
 fn describe_takeover(step: &Step<'_>) -> String {
-    let Some(holder) = &step.seat.rival else {
+    let Some(holder) = &step.lease_state.rival else {
         return "taking the Lease without the API server, since no agent claims it".to_owned();
     };
 
@@ -596,7 +640,7 @@ fn describe_takeover(step: &Step<'_>) -> String {
 
 /// The log message for an overdue renewal, which says whether this host may keep the VIPs without the API server.
 fn describe_overdue_renewal(step: &Step<'_>) -> String {
-    match step.members.rule(step.now.boot, &step.seat.links) {
+    match step.members.rule(step.now.boot, &step.lease_state.links) {
         Rule::Strict(reason) => {
             format!("renewal is overdue; ownership ends with the Lease: {reason}")
         }
