@@ -108,11 +108,13 @@ impl Mesh {
         let mut trusted_keys = BTreeMap::new();
         let mut remotes = BTreeMap::new();
         for Host { name, key, addresses } in hosts {
+            // A host's node ID is derived from its key and its name.
             let node: NodeId = key.number(&name);
             trusted_keys.insert(node, (name.clone(), key));
             remotes.insert(node, Remote { name, addresses });
         }
 
+        // `list` replaces the trusted keys.
         self.inner.keys.list(trusted_keys);
         self.update_clients(remotes);
     }

@@ -244,8 +244,8 @@ impl Gateway {
         }
     }
 
-    /// Stops forwarding a port that another agent may have opened, so that there is no [`Forward`] for it. Succeeds if
-    /// the port is closed afterwards, even if it was not open.
+    /// Stops forwarding a port for which the caller has no [`Forward`], because another agent may have opened it.
+    /// Succeeds if the port is closed afterwards, even if it was not open.
     #[doc(hidden)]
     pub async fn close(&self, port: Port) -> Result<(), Error> {
         let result = if self.client.is_ipv6() {

@@ -60,7 +60,7 @@ impl Cluster {
     pub fn apply(&mut self, command: &Command) -> Result<(), Refused> {
         match command {
             Command::Host { node, host } => {
-                // A host with a new node ID replaces its old record.
+                // A host may return with a new node ID. Drop any record that has its name under another ID.
                 self.hosts.retain(|other, old| other == node || old.name != host.name);
                 self.hosts.insert(*node, host.clone());
             }
@@ -75,7 +75,9 @@ impl Cluster {
                 self.assignments.retain(|vip, _| vips.contains_key(vip));
                 self.vips.clone_from(vips);
             }
-            Command::Assign { vip, after, to } => self.assign(*vip, *after, *to)?,
+            Command::Assign { vip, after: expected_epoch, to } => {
+                self.assign(*vip, *expected_epoch, *to)?;
+            }
             Command::Drain { node, drained } => {
                 self.check_member(*node)?;
                 if let Some(host) = self.hosts.get_mut(node) {

@@ -58,7 +58,7 @@ impl Election {
     /// Records that `node` has granted its pre-vote in `round`, that is, it would elect this host. Returns true if that
     /// completes a majority of `voters`, which closes the round.
     pub fn willing(&mut self, node: NodeId, round: u64, voters: &Voters) -> bool {
-        // The set is emptied when a round is won or cancelled.
+        // An open round always has this host's own pre-vote. The set is emptied when the round is won or cancelled.
         let is_round_open = round == self.round && !self.pre_votes.is_empty();
         if !is_round_open {
             return false;

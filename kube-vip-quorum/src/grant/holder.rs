@@ -77,20 +77,22 @@ impl Holder {
     ///
     /// The caller must read the clock before this call, and pass that time to [`Holder::answered`] with the response.
     pub fn ask(&self, applied_index: u64) -> GrantRequest {
+        // `Held` names an assignment by its VIP and epoch, here one that this host has released.
         let released =
             self.released_epochs.iter().map(|(vip, epoch)| Held { vip: *vip, epoch: *epoch });
         GrantRequest {
             node: self.node,
             fit: self.is_eligible,
+            // A reserve host gets a VIP only if no other host can take it.
             reserve: self.is_degraded,
             applied: applied_index,
             released: released.collect(),
         }
     }
 
-    /// Handles the leader's response to a grant request, and returns the leases to write to the kernel: an empty one
-    /// for each VIP to release, and a longer one for each grant. Assignments that are not in `cluster`, the state that
-    /// this host has applied, are ignored.
+    /// Handles the leader's response to a grant request, and returns the leases to write to the kernel: an expired one
+    /// for each VIP to release, and one with a later deadline for each grant. Assignments that are not in `cluster`,
+    /// the state that this host has applied, are ignored.
     ///
     /// `sent_at` is this host's clock reading from before it sent the request. It must not be taken from the response,
     /// which may answer a request from before a reboot reset the clock.
@@ -148,8 +150,8 @@ impl Holder {
         Some(Lease { vip: held.vip, since, until, epoch: held.epoch })
     }
 
-    /// Begins to release the VIPs that the newly applied `cluster` no longer assigns to this host. Returns an empty
-    /// lease for each, which the caller must write to the kernel.
+    /// Handles a newly applied `cluster` state: begins to release the VIPs that it no longer assigns to this host.
+    /// Returns a release (an expired lease) for each, which the caller must write to the kernel.
     pub fn applied(&mut self, cluster: &Cluster) -> Vec<Lease> {
         let mut unassigned = Vec::new();
         for lease in self.last_written.values() {

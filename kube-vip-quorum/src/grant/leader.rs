@@ -96,6 +96,7 @@ struct PendingMove {
 }
 
 impl PendingMove {
+    /// Creates a move of the VIP's assignment with `epoch` to the host `to`.
     fn new(epoch: u64, to: NodeId) -> Self {
         Self {
             epoch,
@@ -103,6 +104,7 @@ impl PendingMove {
             is_requested: false,
             is_released: false,
             is_proposed: false,
+            // The time of boot has passed, so the holder may be reminded to release the VIP at once.
             next_prompt_at: Boot(0),
         }
     }
@@ -110,7 +112,7 @@ impl PendingMove {
 
 impl LeaderState {
     /// Creates the state of a host that has just become the Raft leader, and so issues grants: time-limited permissions
-    /// to hold a VIP. `voters` is the newest membership in the log, committed or not.
+    /// to hold a VIP. `voters` is the newest membership in the log, committed or not. `now` is the time since boot.
     pub fn new(
         id: LeaderTerm,
         timing: Timing,
@@ -118,11 +120,12 @@ impl LeaderState {
         origin: LeadershipOrigin,
         now: Boot,
     ) -> Self {
-        // An election waits until the previous leader's grants have expired. After a leadership transfer (`Named`),
-        // they may last for another lease duration.
+        // An election waits until the previous leader's grants have expired. A leadership transfer, in which that
+        // leader has `Named` its successor, does not.
+        let max_grant_duration = timing.withheld();
         let previous_leader_grants_end = match origin {
             LeadershipOrigin::Elected { .. } => now,
-            LeadershipOrigin::Named => now.plus(timing.withheld()),
+            LeadershipOrigin::Named => now.plus(max_grant_duration),
         };
 
         // A leader that was replaced by an election counts as dead until it sends a grant request. Hosts without an
@@ -183,25 +186,27 @@ impl LeaderState {
     ) -> GrantResponse {
         self.record_request(request, cluster, now);
 
+        // This is `None` unless a majority has acknowledged this leader recently.
         let grant_expiry = self.grants_until(now);
         let mut granted = Vec::new();
         let mut release = Vec::new();
         let assigned_vips = cluster.of(request.node);
         for (vip, epoch) in assigned_vips {
-            let held = Held { vip, epoch };
+            let assignment = Held { vip, epoch };
             let pending_move = self.moves.get(&vip).filter(|pending| pending.epoch == epoch);
             if let Some(pending_move) = pending_move {
                 if !pending_move.is_released {
-                    release.push(held);
+                    release.push(assignment);
                 }
             } else if let Some(expiry) = grant_expiry {
-                self.record_grant(request.node, held);
+                self.record_grant(request.node, assignment);
                 let remaining = u64::try_from(expiry.since(now).as_nanos()).unwrap_or(u64::MAX);
-                granted.push(Granted { held, remaining });
+                granted.push(Granted { held: assignment, remaining });
             }
         }
 
-        GrantResponse { tenure: self.id, granted, release }
+        let leader_term = self.id;
+        GrantResponse { tenure: leader_term, granted, release }
     }
 
     /// Records that the sender of `request` is alive, whether it can serve VIPs, and which ones it has released.
@@ -371,12 +376,14 @@ impl LeaderState {
         Some(Command::Assign { vip, after: pending.epoch, to: pending.to })
     }
 
-    /// The host that each VIP should be assigned to. Omits the VIPs that no host can hold.
+    /// The host that each VIP should be assigned to at `now`, the time since boot. Omits the VIPs that no host can
+    /// hold.
     fn target_hosts(&self, cluster: &Cluster, now: Boot) -> BTreeMap<IpAddr, NodeId> {
         let candidates = self.candidates(cluster, now);
         let holders =
             cluster.assignments.iter().map(|(vip, assignment)| (*vip, assignment.node)).collect();
 
+        // Only moves that an administrator has requested constrain the placement. The others result from it.
         let mut requested = BTreeMap::new();
         for (vip, pending) in &self.moves {
             if pending.is_requested {

@@ -34,14 +34,17 @@ impl Voter {
         Self { withholding_period, may_vote_at, abandoned_leader: None }
     }
 
-    /// Handles a heartbeat and returns whether to acknowledge it. If so, this host casts no vote until the grants
-    /// based on that heartbeat have expired. `current_leader` is the elected leader in this host's persisted vote.
+    /// Handles a heartbeat and returns whether to acknowledge it. If so, this host casts no vote until the grants based
+    /// on that heartbeat have expired.
+    ///
+    /// Only `current_leader`, the elected leader in this host's persisted vote, is acknowledged.
     pub fn heartbeat(
         &mut self,
         sender: LeaderTerm,
         current_leader: Option<LeaderTerm>,
         now: Boot,
     ) -> bool {
+        // Once this host has campaigned against a leader, it acknowledges neither that one nor older ones.
         let is_abandoned = self.abandoned_leader.is_some_and(|abandoned| sender <= abandoned);
         if current_leader != Some(sender) || is_abandoned {
             return false;
@@ -69,8 +72,8 @@ impl Voter {
         if is_transfer || left.is_zero() { Ok(()) } else { Err(Withheld { left }) }
     }
 
-    /// Makes this host a candidate, and returns true. From now on it acknowledges no heartbeat of `current_leader`,
-    /// even before its new vote is persisted.
+    /// Prepares for this host's campaign: from here on, it acknowledges no heartbeat of `current_leader` (if there is
+    /// one), even before its new vote is persisted. Returns whether the host may campaign.
     ///
     /// If this host is that leader, changes nothing and returns false: it must go on acknowledging its own heartbeats.
     pub fn stands(&mut self, own_id: NodeId, current_leader: Option<LeaderTerm>) -> bool {

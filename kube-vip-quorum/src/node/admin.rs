@@ -108,7 +108,7 @@ impl Inner {
 
     /// Executes an administrator's command, mostly by writing to the Raft log. Fails if this host is not the leader.
     pub(super) async fn execute(&self, command: &AdminCommand) -> Result<(), AdminError> {
-        // `Describe` reads the host's `drained` flag and writes it back with the new record. Without this lock, it
+        // `Describe` updates a host's record, and copies the `drained` flag from the old one. Without this lock, it
         // could undo a concurrent `Drain`.
         let _records_lock = match command {
             AdminCommand::Drain { .. } | AdminCommand::Describe { .. } => {
@@ -134,6 +134,7 @@ impl Inner {
                 self.write(Command::Admit { name: host.clone(), admitted: false }).await?;
                 self.remove_member(node).await
             }
+            // Unlike `Remove`, this only drops a host that is down, which may rejoin when it returns.
             AdminCommand::Retire { host } => {
                 let node = member_id(cluster, host)?;
                 self.ensure_unresponsive(node, host).await?;

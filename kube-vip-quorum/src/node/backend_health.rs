@@ -77,13 +77,15 @@ impl Inner {
         applied: &Applied,
         now: Boot,
     ) {
+        // A majority must both acknowledge this leader's heartbeats and send it grant requests ("ask" it). Only the
+        // requests carry the health reports.
         let has_majority_support = leader_state.grants_until(now).is_some();
         let is_majority_alive = leader_state.is_asked(now);
         if !has_majority_support || !is_majority_alive {
             return;
         }
 
-        // A host counts as alive if it has sent a grant request recently.
+        // A host counts as alive if it has asked recently.
         let hosts = applied.cluster.hosts.keys().copied();
         let alive: BTreeSet<_> = hosts.filter(|node| leader_state.asks(*node, now)).collect();
         let term = leader_state.id();
@@ -110,8 +112,10 @@ impl Inner {
         }
 
         let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same_term = aggregator.tenure() == term;
+        let aggregator_term = aggregator.tenure();
+        let is_same_term = aggregator_term == term;
         if is_same_term {
+            // Mark the proposal as finished. After a failure, the event loop then proposes the changes again.
             aggregator.settled();
         }
         drop(aggregator);

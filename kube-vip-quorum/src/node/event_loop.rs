@@ -163,6 +163,7 @@ impl Inner {
         let now = self.clock.now();
         let mut due = self.next_timer(state, now);
 
+        // A candidate votes for itself, so it cannot start an election until it may vote again.
         let may_vote_at = self.voter.lock().await.until();
         let is_possible_candidate = self.leader_state().is_none() && self.is_voter();
         if is_possible_candidate && may_vote_at > now {
@@ -184,11 +185,13 @@ impl Inner {
         let mut due = state.next_grant_request;
         if let Some(leader_state) = &*self.leader_state() {
             due = due.min(state.next_heartbeat);
-            if let Some(placement_timeout) = leader_state.wake(now) {
+            let next_placement_timeout = leader_state.wake(now);
+            if let Some(placement_timeout) = next_placement_timeout {
                 due = due.min(placement_timeout);
             }
         }
 
+        // `holding` yields this host's valid leases.
         let first_expiry = self.holder().holding(now).map(|lease| lease.until).min();
         if let Some(expiry) = first_expiry {
             due = due.min(expiry);
@@ -223,23 +226,23 @@ impl Inner {
         let own_term = self.own_term(metrics.state, &metrics.vote);
 
         let mut leader_state = self.leader_state();
+        // A leader state is identified by its term number together with the leader's node ID.
         let known_term = leader_state.as_ref().map(LeaderState::id);
         if known_term == own_term {
             return false;
         }
-        let Some(term) = own_term else {
+        let Some(leader_term) = own_term else {
             *leader_state = None;
             return false;
         };
 
         let origin = self.leadership_origin(previous_leader, now);
         let voters = Voters::new(metrics.membership_config.membership().get_joint_config().clone());
-        tracing::info!(
-            term = term.term,
-            handover = origin == LeadershipOrigin::Named,
-            "elected quorum leader"
-        );
-        *leader_state = Some(LeaderState::new(term, self.settings.timing, voters, origin, now));
+        // `Named` means that the previous leader has chosen this host as its successor.
+        let is_handover = origin == LeadershipOrigin::Named;
+        tracing::info!(term = leader_term.term, handover = is_handover, "elected quorum leader");
+        *leader_state =
+            Some(LeaderState::new(leader_term, self.settings.timing, voters, origin, now));
         true
     }
 
@@ -250,12 +253,14 @@ impl Inner {
             return None;
         }
 
-        // The vote counts only once it is on disk, as for every other voter.
+        // The vote counts only once it is on disk, as for every other voter. `follows` returns the leader and term of
+        // that vote, even if the leader is this host.
         let persisted_term = self.store.follows();
         (persisted_term == Some(term)).then_some(term)
     }
 
-    /// Whether a term that begins `now` comes from a leadership transfer (`Named`) or from an election.
+    /// Whether a term that begins at `now` (time since boot) comes from an election, or from a transfer in which the
+    /// previous leader has `Named` this host.
     ///
     /// The difference matters because the previous leader's VIP grants may still be valid after a transfer. Once enough
     /// time has passed for them to expire, a transfer counts as an election.
@@ -340,15 +345,16 @@ impl Inner {
 
     /// Asks the leader to renew this host's grants, the time-limited permissions to hold its VIPs, and writes the
     /// resulting leases to the kernel. The request also carries this host's backend health report.
-    async fn renew_grants(self: &Arc<Self>, leader: LeaderTerm) {
+    async fn renew_grants(self: &Arc<Self>, leader_term: LeaderTerm) {
         // Read the clock before sending: the lease is counted from this time.
         let sent_at = self.clock.now();
+        // Build both parts of the request. Only `ask_leader` sends anything.
         let applied_index = self.applied.borrow().index;
         let grant_request = self.holder().ask(applied_index);
-        let health_report = self.reporter().news(leader);
+        let health_report = self.reporter().news(leader_term);
 
         let request = RenewRequest { grants: grant_request, health: health_report.clone() };
-        let Some(response) = self.ask_leader(leader.leader, request).await else { return };
+        let Some(response) = self.ask_leader(leader_term.leader, request).await else { return };
 
         // Adopt the leader's seed for the load balancer's hash tables before `mark_synced`, which startup waits for.
         if let (Some(keyring), Some(seed)) = (self.settings.protection.keyring(), response.seed) {
@@ -356,6 +362,7 @@ impl Inner {
         }
 
         let applied = self.applied.borrow().clone();
+        // Record which changes of backend health the leader has acknowledged.
         self.reporter().heard(&health_report, response.health_acknowledged);
         let has_caught_up = response.leader_index.is_some_and(|index| applied.index >= index);
         if has_caught_up {
@@ -366,15 +373,16 @@ impl Inner {
     }
 
     /// Turns the leader's response to a request for VIP grants into leases, writes them to the kernel, and wakes the
-    /// event loop. `sent_at` is when this host sent the request.
-    fn apply_grants(&self, response: &GrantResponse, sent_at: Boot, applied: &Applied) {
+    /// event loop. `sent_at` is when this host sent the request, and `applied_state` its copy of the replicated state.
+    fn apply_grants(&self, response: &GrantResponse, sent_at: Boot, applied_state: &Applied) {
+        // The holder tracks this host's leases. It stays locked from computing the new ones until they are written.
         let mut holder = self.holder();
-        let leases = holder.answered(sent_at, response, &applied.cluster, self.clock.now());
-        let has_released = self.write_leases(&mut holder, leases);
+        let leases = holder.answered(sent_at, response, &applied_state.cluster, self.clock.now());
+        let has_released_a_vip = self.write_leases(&mut holder, leases);
         drop(holder);
 
         // The leader waits to hear of a released VIP before it reassigns it, so send the next request at once.
-        if has_released {
+        if has_released_a_vip {
             self.renew_now.notify_one();
         } else {
             self.wake.notify_one();
@@ -443,7 +451,9 @@ impl Inner {
         }
 
         let may_vote_at = self.voter.lock().await.until();
-        let due_round = self.election().canvass(node, may_vote_at, random(), now);
+        let jitter_source = random();
+        // This starts a pre-vote round if the election timer has expired.
+        let due_round = self.election().canvass(node, may_vote_at, jitter_source, now);
         let Some(round) = due_round else { return };
         let voters = Voters::new(membership.get_joint_config().clone());
 
@@ -502,7 +512,9 @@ impl Inner {
             leader_state.tick(now);
             let commands = leader_state.plan(&applied.cluster, now);
             self.propose_readiness(leader_state, &applied, now);
-            (leader_state.id(), commands, leader_state.to_nudge(&applied.cluster, now))
+            let term = leader_state.id();
+            let hosts_to_prompt = leader_state.to_nudge(&applied.cluster, now);
+            (term, commands, hosts_to_prompt)
         };
 
         for command in commands {
@@ -515,6 +527,7 @@ impl Inner {
             self.spawn(async move { inner.propose(term, command).await });
         }
 
+        // A host learns that it must release a VIP only from the response to its next grant request.
         for node in hosts_to_prompt {
             self.prompt_grant_request(node);
         }

@@ -21,6 +21,7 @@ const STEP: Duration = Duration::from_millis(20);
 pub fn question(bytes: &[u8]) {
     let id = LeaderTerm { term: 1, leader: LEADER };
     let timing = Timing::default();
+    // The simulated clock, which counts from boot.
     let mut now = Boot(0).plus(STEP);
     let voters = Voters::new([BTreeSet::from([LEADER])]);
     let origin = LeadershipOrigin::Elected { after: None };
@@ -30,7 +31,7 @@ pub fn question(bytes: &[u8]) {
 
     for line in bytes.split(|byte| *byte == b'\n') {
         now = now.plus(STEP);
-        // The leader is the only voter, so acknowledging its own heartbeat lets it issue grants.
+        // Record a heartbeat as sent and acknowledged. The leader is the only voter, so that lets it issue grants.
         leader.ledger().sending(now);
         leader.ledger().acknowledged(LEADER, now);
 
@@ -108,6 +109,7 @@ fn check_renewal(
         assert!(assigned_to_sender.contains(&(vip, epoch)));
     }
 
+    // `take` merges the report, and returns the sequence number to acknowledge.
     let acknowledged = aggregator.take(sender, &request.health);
     let acknowledged_again = aggregator.take(sender, &request.health);
     assert_eq!(acknowledged_again, acknowledged, "duplicate reports are idempotent");
@@ -121,8 +123,10 @@ fn readiness_changes(
     cluster: &Cluster,
     now: Boot,
 ) -> Command {
-    let alive = cluster.hosts.keys().copied().filter(|node| leader.asks(*node, now)).collect();
-    let verdicts = aggregator.judge(alive, &cluster.unready);
+    let has_recent_request = |node: &NodeId| leader.asks(*node, now);
+    let alive = cluster.hosts.keys().copied().filter(has_recent_request).collect();
+    let changes = aggregator.judge(alive, &cluster.unready);
+    // Mark the proposal as committed, so that the aggregator can make the next one.
     aggregator.settled();
-    Command::Ready(verdicts)
+    Command::Ready(changes)
 }

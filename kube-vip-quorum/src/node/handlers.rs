@@ -153,15 +153,21 @@ impl Inner {
     /// would if it may vote now, is not the leader, and has no newer log.
     async fn grant_pre_vote(&self, candidate_log_id: Option<LogId>) -> bool {
         let now = self.clock.now();
+        // A leadership transfer skips the pre-vote, so this candidate was not chosen by a leader.
         let transferred_by = None;
-        let may_vote =
-            self.voter.lock().await.may_vote(transferred_by, self.store.follows(), now).is_ok();
+        let may_vote = self
+            .voter
+            .lock()
+            .await
+            .may_vote(transferred_by, /* current_leader */ self.store.follows(), now)
+            .is_ok();
 
         let is_granted = may_vote
             && self.leader_state().is_none()
             && candidate_log_id >= self.last_log_id().await;
         if is_granted {
-            // Postpone this host's own pre-vote, so that the two hosts do not split the vote.
+            // Having encouraged another candidate, postpone this host's own pre-vote, so that the two do not split the
+            // vote.
             self.election().encouraged(random(), now);
         }
         is_granted
@@ -178,8 +184,8 @@ impl Inner {
             return;
         }
 
-        // Stop acknowledging the current leader. This fails if that is this host: it has just been elected, and the
-        // event loop has not created the leader state yet.
+        // Stop acknowledging the current leader. That is refused if this host is the leader itself, which happens
+        // between its election and the event loop's creation of the leader state.
         let has_become_candidate = voter.stands(self.store.node(), current_leader);
         if !has_become_candidate {
             return;
@@ -201,14 +207,16 @@ impl Inner {
         self: &Arc<Self>,
         request: &RenewRequest,
     ) -> Option<RenewResponse> {
+        let grant_request = &request.grants;
         let applied = self.applied.borrow().clone();
         let response = {
             let mut guard = self.leader_state();
             let leader_state = caught_up_leader_state(&mut guard, &applied)?;
             let now = self.clock.now();
 
-            let grants = leader_state.answer(&request.grants, &applied.cluster, now);
-            let sender = request.grants.node;
+            let grants = leader_state.answer(grant_request, &applied.cluster, now);
+            let sender = grant_request.node;
+            // Merge the sender's health report into this term's collection of reports.
             let health_acknowledged =
                 self.aggregator(leader_state.id()).take(sender, &request.health);
 
@@ -220,9 +228,10 @@ impl Inner {
         };
 
         // A host that lags behind learns the commit index from a Raft heartbeat.
-        if request.grants.applied < applied.index {
+        if grant_request.applied < applied.index {
             self.trigger_raft_heartbeat();
         }
+        // The request may have reported a released VIP or new health results.
         self.propose_changes();
         Some(response)
     }

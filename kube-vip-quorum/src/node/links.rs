@@ -38,10 +38,11 @@ pub(super) struct Links {
     clients: Mutex<Clients>,
     /// The leader that transferred leadership to this host.
     transferred_by: Mutex<Option<LeaderTerm>>,
-    next_urgent: AtomicU64,
+    urgent_request_count: AtomicU64,
 }
 
 impl Links {
+    /// Creates the set of peer clients, which is empty at first.
     pub(super) fn new(settings: &Settings, store: Store) -> Self {
         Self {
             protection: settings.protection.clone(),
@@ -49,8 +50,9 @@ impl Links {
             name: settings.name.clone(),
             lease: settings.timing.lease,
             clients: Mutex::default(),
+            // The leader that has handed its leadership to this host, if any.
             transferred_by: Mutex::default(),
-            next_urgent: AtomicU64::new(0),
+            urgent_request_count: AtomicU64::new(0),
         }
     }
 
@@ -113,7 +115,7 @@ impl Links {
 
     /// The lane for the next urgent request.
     pub(super) fn urgent(&self) -> Lane {
-        Lane::Urgent(self.next_urgent.fetch_add(1, Ordering::Relaxed))
+        Lane::Urgent(self.urgent_request_count.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Sends a request to a peer as JSON, on the connection for `lane`, and waits up to `within` for the response.

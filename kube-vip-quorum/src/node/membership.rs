@@ -142,9 +142,10 @@ impl Inner {
 
         let has_waited = started.elapsed() >= self.settings.bootstrap_wait;
         let has_reached_all = round.reached == clients.len();
-        let may_bootstrap = match self.bootstrap() {
+        let may_bootstrap = match self.bootstrap_policy() {
             Bootstrap::Never => false,
             Bootstrap::AllAgree => has_reached_all,
+            // This host is designated to bootstrap, even if some peers stay unreachable.
             Bootstrap::Told => has_reached_all || has_waited,
         };
 
@@ -232,7 +233,7 @@ impl Inner {
             (Some(_), _) if self.is_voter() => "no leader: a majority of the voters is unreachable",
             (Some(_), _) => "this host is not a voting member of its cluster",
             (None, Some(_)) => "waiting to be admitted to the cluster",
-            (None, None) if self.bootstrap() != Bootstrap::Never => {
+            (None, None) if self.bootstrap_policy() != Bootstrap::Never => {
                 "no cluster yet: waiting for all peers to confirm that none exists"
             }
             (None, None) => {

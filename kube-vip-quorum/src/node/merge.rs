@@ -27,12 +27,13 @@ impl Inner {
         }
 
         for peer in self.configured_peers() {
+            // `lookout` probes the VIPs. If another host answers for one, it returns a clause that says so.
             if self.belongs_to_other_cluster(&peer).await
-                && let Some(vip_owner) = self.settings.lookout.find_vip_owner().await
+                && let Some(owner_found_message) = self.settings.lookout.find_vip_owner().await
             {
                 let name = peer.name;
                 let why = format!(
-                    "{vip_owner}, and {name} belongs to another cluster: leaving this \
+                    "{owner_found_message}, and {name} belongs to another cluster: leaving this \
                      single-member cluster to join it"
                 );
                 *self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);

@@ -396,7 +396,7 @@ impl Inner {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn bootstrap(&self) -> Bootstrap {
+    fn bootstrap_policy(&self) -> Bootstrap {
         *self.bootstrap.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

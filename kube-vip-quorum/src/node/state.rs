@@ -87,33 +87,36 @@ impl Inner {
         let current_leader = self.store.follows();
 
         let is_leader = self.leader_state().is_some();
-        let failed = self.failed.load(Ordering::Relaxed);
-        let role = if is_leader { Role::Leader } else { self.follower_role(membership, failed) };
+        let has_node_failed = self.failed.load(Ordering::Relaxed);
+        let role =
+            if is_leader { Role::Leader } else { self.follower_role(membership, has_node_failed) };
 
         let hosts = self.member_statuses(&applied.cluster, membership, current_leader, role);
         let mismatched_hosts = self.mismatched_hosts(&applied.cluster, &hosts, role);
-        let holding = self.holder().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
+        let owned_vips = self.holder().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
         let mismatched_vips = self.mismatched_vips(&applied.cluster);
 
         self.status.send_if_modified(|status| {
-            let is_backend_health_current = !failed && self.is_synced(now);
+            let is_backend_health_current = !has_node_failed && self.is_synced(now);
             let is_membership_changing = membership.get_joint_config().len() > 1;
             let leader_name = current_leader
                 .and_then(|term| member_name(&applied.cluster, membership, term.leader));
+            let cluster_id = self.store.cluster();
             let next = NodeStatus {
                 role,
                 agreeing: is_backend_health_current,
                 seed: self.settings.protection.keyring().map(Keyring::seed),
-                cluster: self.store.cluster(),
+                cluster: cluster_id,
                 term: current_leader.map_or(0, |leader| leader.term),
                 leader: leader_name,
-                holding,
+                holding: owned_vips,
                 hosts,
                 changing: is_membership_changing,
                 differing: mismatched_vips,
                 strangers: mismatched_hosts,
+                // The error that keeps this host out of the quorum is set elsewhere.
                 trouble: status.trouble.clone(),
-                failed,
+                failed: has_node_failed,
             };
 
             if status.differing != next.differing && !next.differing.is_empty() {

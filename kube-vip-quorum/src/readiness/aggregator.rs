@@ -13,7 +13,7 @@ pub struct HealthAggregator {
     tenure: LeaderTerm,
     hosts: BTreeMap<NodeId, HostReports>,
     /// Live hosts and unready backends of the last evaluation that changed nothing. A new report clears this cache.
-    last_stable_input: Option<(BTreeSet<NodeId>, BTreeSet<String>)>,
+    cached_evaluation_input: Option<(BTreeSet<NodeId>, BTreeSet<String>)>,
     is_proposal_pending: bool,
 }
 
@@ -23,7 +23,7 @@ struct HostReports {
     /// All changes up to this sequence number have been received.
     received_until: u64,
     /// The highest sequence number that the host has announced.
-    announced_until: u64,
+    highest_announced_number: u64,
     results: BTreeMap<String, CheckResult>,
 }
 
@@ -39,9 +39,10 @@ impl HostReports {
         }
 
         // The host may have more changes than fit into one report.
-        let announces_more = report.newest > self.announced_until;
+        let newest_number = report.newest;
+        let announces_more = newest_number > self.highest_announced_number;
         if announces_more {
-            self.announced_until = report.newest;
+            self.highest_announced_number = newest_number;
         }
         is_new_session || announces_more
     }
@@ -89,7 +90,7 @@ impl HealthAggregator {
 
         // Anything new invalidates the cached evaluation of the backends' readiness.
         if has_session_changed || host.received_until != previously_received {
-            self.last_stable_input = None;
+            self.cached_evaluation_input = None;
         }
         host.received_until
     }
@@ -108,7 +109,7 @@ impl HealthAggregator {
             return Verdicts::new();
         }
         // The same input led to no change last time, and no report has brought anything new since.
-        if let Some((last_alive, last_unready)) = &self.last_stable_input
+        if let Some((last_alive, last_unready)) = &self.cached_evaluation_input
             && *last_alive == alive
             && last_unready == unready_backends
         {
@@ -117,9 +118,9 @@ impl HealthAggregator {
 
         let changes = self.changes(&alive, unready_backends);
         if changes.is_empty() {
-            self.last_stable_input = Some((alive, unready_backends.clone()));
+            self.cached_evaluation_input = Some((alive, unready_backends.clone()));
         } else {
-            self.last_stable_input = None;
+            self.cached_evaluation_input = None;
             self.is_proposal_pending = true;
         }
         changes
@@ -132,7 +133,7 @@ impl HealthAggregator {
         let mut complete_reports = Vec::new();
         for node in alive {
             if let Some(host) = self.hosts.get(node)
-                && host.received_until == host.announced_until
+                && host.received_until == host.highest_announced_number
             {
                 complete_reports.push(&host.results);
             }

@@ -70,8 +70,8 @@ impl HealthReporter {
         self.last_number != previous_number
     }
 
-    /// Builds the next report for `leader`: the oldest `MAX_CHANGES` changes of check results that it has not
-    /// acknowledged. A new leader has acknowledged none.
+    /// Builds the next health report for `leader`: the oldest `MAX_CHANGES` changes of check results that it has not
+    /// acknowledged. A new leader has acknowledged none, so a new session starts for it.
     pub fn news(&mut self, leader: LeaderTerm) -> HealthReport {
         if leader != self.leader {
             self.start_session(leader);
@@ -116,13 +116,14 @@ impl HealthReporter {
 
     /// Handles the leader's response to `report`, which acknowledges the changes up to sequence number `acknowledged`.
     pub fn heard(&mut self, report: &HealthReport, acknowledged: u64) {
-        let is_current_session = report.life == self.session_id;
+        let report_session_id = report.life;
+        let is_current_session = report_session_id == self.session_id;
         if !is_current_session {
             return;
         }
 
-        // The leader acknowledges less than before if it has received a delayed report from before this host restarted.
-        // It may then know backends that this process will never report as removed, so resend everything.
+        // A delayed report from before this host's restart resets the leader's state, so it acknowledges less than
+        // before. That state may list backends which this process would never report as removed. So start over.
         let previously_acknowledged = report.after;
         if acknowledged < previously_acknowledged {
             self.start_session(self.leader);

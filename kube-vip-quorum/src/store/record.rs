@@ -52,6 +52,8 @@ impl Header {
 /// Frames `payload` as the record at position `number` in its file. The header has four little-endian words: the
 /// payload's length, the number, the payload's CRC-32, and the CRC-32 of those three.
 pub(super) fn encode(number: u32, payload: &[u8]) -> Vec<u8> {
+    // A write that a crash has interrupted leaves zeros at the end of the file. To tell the two apart, a complete
+    // payload must not end in a zero byte.
     debug_assert!(payload.len() <= MAX_PAYLOAD && payload.last() != Some(&0));
     let mut bytes = Vec::with_capacity(HEADER_LENGTH + payload.len());
     bytes.extend_from_slice(&(payload.len() as u32).to_le_bytes());

@@ -98,7 +98,7 @@ impl fmt::Debug for Client {
 struct Job {
     kind: Kind,
     body: Vec<u8>,
-    caller: oneshot::Sender<Result<Vec<u8>, CallError>>,
+    response_sender: oneshot::Sender<Result<Vec<u8>, CallError>>,
 }
 
 struct Target {
@@ -156,12 +156,13 @@ impl Client {
         body: Vec<u8>,
         within: Duration,
     ) -> Result<Vec<u8>, CallError> {
-        if lane == Lane::Aside && body.len() > MAX_APP_MESSAGE {
+        let is_app_message = lane == Lane::Aside;
+        if is_app_message && body.len() > MAX_APP_MESSAGE {
             return Err(CallError::TooLong(body.len()));
         }
 
-        let (caller, response) = oneshot::channel();
-        let job = Job { kind: lane.kind(), body, caller };
+        let (response_sender, response) = oneshot::channel();
+        let job = Job { kind: lane.kind(), body, response_sender };
         let call = async {
             self.queue(lane).send(job).await.map_err(|_| CallError::Broken)?;
             response.await.map_err(|_| CallError::Broken)?
@@ -191,7 +192,7 @@ impl Client {
 /// waiting, and reconnects after a failure.
 async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>) {
     while let Some(first) = jobs.recv().await {
-        if first.caller.is_closed() {
+        if first.response_sender.is_closed() {
             continue;
         }
 
@@ -202,9 +203,9 @@ async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>
             }
             Err(error) => {
                 // All queued requests fail with this attempt, instead of each waiting for one of its own.
-                let _ = first.caller.send(Err(error.clone()));
+                let _ = first.response_sender.send(Err(error.clone()));
                 while let Ok(job) = jobs.try_recv() {
-                    let _ = job.caller.send(Err(error.clone()));
+                    let _ = job.response_sender.send(Err(error.clone()));
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -304,6 +305,8 @@ async fn read_responses(reader: &mut Reader, pending: &Pending, last_message_at:
     while let Ok(message) = reader.next().await {
         *lock(last_message_at) = Instant::now();
         let mut pending = lock(pending);
+        // The peer should send only responses here. Any other kind of message drops the request's channel, so that the
+        // call fails as `Broken`.
         if let Some(caller) = pending.remove(&message.number)
             && message.kind == Kind::Response
         {
@@ -331,7 +334,7 @@ async fn write_requests(
         if let Some(job) = next_job.take() {
             request_number += 1;
             let message = Message { kind: job.kind, number: request_number, body: job.body };
-            lock(pending).insert(request_number, job.caller);
+            lock(pending).insert(request_number, job.response_sender);
             if writer.send(&message).await.is_err() {
                 return;
             }

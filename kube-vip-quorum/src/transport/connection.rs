@@ -46,7 +46,7 @@ pub(super) struct Reader {
     assembler: Assembler,
     credential: Credential,
     /// A message received during authentication, to be returned first.
-    first: Option<Message>,
+    buffered_message: Option<Message>,
 }
 
 /// Write half of a connection.
@@ -58,7 +58,7 @@ pub(super) struct Writer {
 impl Reader {
     /// Waits for the next complete message. One that was already read to authenticate the peer comes first.
     pub(super) async fn next(&mut self) -> Result<Message, ConnectionError> {
-        if let Some(message) = self.first.take() {
+        if let Some(message) = self.buffered_message.take() {
             return Ok(message);
         }
         loop {
@@ -71,7 +71,7 @@ impl Reader {
     /// Authenticates the peer by waiting for its first encrypted chunk. The handshake message alone could be a
     /// replay.
     pub(super) async fn authenticate(&mut self) -> Result<(), ConnectionError> {
-        self.first = self.read_chunk().await?;
+        self.buffered_message = self.read_chunk().await?;
         Ok(())
     }
 
@@ -147,6 +147,7 @@ pub(super) async fn respond(
 /// Turns a stream with an established session into its two halves, and returns the peer's `Hello` with them.
 fn split(stream: TcpStream, protection: &Protection, session: Session) -> (Reader, Writer, Hello) {
     let peer = session.peer.clone();
+    // The reader watches this, and ends the connection once the secret that authenticated it is removed.
     let credential = protection.credential(session.secret.clone());
     let session = Arc::new(Mutex::new(session));
 
@@ -156,7 +157,7 @@ fn split(stream: TcpStream, protection: &Protection, session: Session) -> (Reade
         session: Arc::clone(&session),
         assembler: Assembler::default(),
         credential,
-        first: None,
+        buffered_message: None,
     };
     (reader, Writer { stream: write, session }, peer)
 }

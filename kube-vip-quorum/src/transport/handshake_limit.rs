@@ -43,7 +43,7 @@ pub(super) struct HandshakeLimiter {
 struct Waiting {
     /// Ordered oldest first.
     permits: Vec<PermitEntry>,
-    count: u64,
+    last_number: u64,
 }
 
 #[derive(Debug)]
@@ -74,14 +74,15 @@ impl HandshakeLimiter {
     /// the oldest of their handshakes is aborted instead.
     pub(super) fn enter(self: &Arc<Self>, address: IpAddr, known: bool) -> Permit {
         let mut waiting = self.waiting();
-        let Waiting { permits, count } = &mut *waiting;
-        evict_oldest(permits, self.limits.half_open_each, |entry| entry.address == address);
+        let Waiting { permits, last_number } = &mut *waiting;
+        let limit_per_address = self.limits.half_open_each;
+        evict_oldest_if_full(permits, limit_per_address, |entry| entry.address == address);
         if !known {
-            evict_oldest(permits, self.limits.half_open_strangers, |entry| !entry.known);
+            evict_oldest_if_full(permits, self.limits.half_open_strangers, |entry| !entry.known);
         }
 
-        *count += 1;
-        let number = *count;
+        *last_number += 1;
+        let number = *last_number;
         // Evicting the entry drops its sender, which tells the permit's owner to abort the handshake.
         let (keep_alive, revoked) = oneshot::channel();
         permits.push(PermitEntry { number, address, known, _keep_alive: keep_alive });
@@ -94,7 +95,7 @@ impl HandshakeLimiter {
 }
 
 /// Evicts the oldest handshake permit of a group, if that group has reached `limit`. `permits` is ordered oldest first.
-fn evict_oldest(
+fn evict_oldest_if_full(
     permits: &mut Vec<PermitEntry>,
     limit: usize,
     is_in_group: impl Fn(&PermitEntry) -> bool,

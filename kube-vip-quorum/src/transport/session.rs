@@ -6,8 +6,8 @@ use super::frame::MAX_CHUNK;
 use super::{Hello, HelloError, Keys, Protection, Secret, Secrets};
 use crate::cluster::NodeId;
 
-const BY_SECRET: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
-const BY_KEYS: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
+const SHARED_SECRET_PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
+const PUBLIC_KEY_PATTERN: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 const PROLOGUE: &[u8] = b"kube-vip quorum";
 /// Room for the keys and authentication tags that Noise adds to a handshake message.
 const HANDSHAKE_OVERHEAD: usize = 128;
@@ -74,10 +74,10 @@ pub(super) struct Session {
 }
 
 pub(super) fn key_pair() -> Result<Keypair, snow::Error> {
-    Builder::new(BY_KEYS.parse()?).generate_keypair()
+    Builder::new(PUBLIC_KEY_PATTERN.parse()?).generate_keypair()
 }
 
-fn builder<'a>(pattern: &str) -> Result<Builder<'a>, snow::Error> {
+fn noise_builder<'a>(pattern: &str) -> Result<Builder<'a>, snow::Error> {
     Builder::new(pattern.parse().expect("a pattern that snow knows")).prologue(PROLOGUE)
 }
 
@@ -96,7 +96,8 @@ impl Candidate {
     fn for_secrets(secrets: &Secrets, side: Side) -> Vec<Self> {
         match side {
             Side::Initiator { secret_index, .. } => {
-                // Fall back to the last secret, because one may have been removed since the previous attempt.
+                // Pick the secret at the index, or else the last one: a secret may have been removed since the previous
+                // attempt.
                 let secret = secrets.iter().take(secret_index + 1).last();
                 Vec::from_iter(secret.map(|secret| Self::for_secret(secret, side)))
             }
@@ -107,21 +108,25 @@ impl Candidate {
     }
 
     fn for_secret(secret: &Secret, side: Side) -> Self {
-        let builder = builder(BY_SECRET).and_then(|builder| builder.psk(0, secret.bytes()));
+        let builder =
+            noise_builder(SHARED_SECRET_PATTERN).and_then(|builder| builder.psk(0, secret.bytes()));
         Self { state: build(builder, side), secret: Some(secret.clone()) }
     }
 
     /// Prepares a Noise handshake that authenticates with public keys. An initiator must know its peer's key in
     /// advance, and fails otherwise.
     fn for_keys(keys: &Keys, side: Side) -> Result<Self, HandshakeError> {
-        let builder =
-            builder(BY_KEYS).and_then(|builder| builder.local_private_key(keys.private()));
+        // A builder error would be a bug, so it is passed on to `build`, which panics.
+        let with_own_key = noise_builder(PUBLIC_KEY_PATTERN)
+            .and_then(|builder| builder.local_private_key(keys.private()));
         let state = match side {
             Side::Initiator { node, .. } => {
                 let peer_key = node.and_then(|node| keys.of(node)).ok_or(HandshakeError::Key)?;
-                build(builder.and_then(|builder| builder.remote_public_key(peer_key.bytes())), side)
+                let with_both_keys =
+                    with_own_key.and_then(|builder| builder.remote_public_key(peer_key.bytes()));
+                build(with_both_keys, side)
             }
-            Side::Responder => build(builder, side),
+            Side::Responder => build(with_own_key, side),
         };
         Ok(Self { state, secret: None })
     }
@@ -155,11 +160,13 @@ impl Handshake {
     /// Builds this side's handshake message, which carries its `Hello`: encrypted, or plain in insecure mode.
     pub(super) fn write(&mut self) -> Result<Vec<u8>, HandshakeError> {
         let hello = self.own.encode();
-        let refusal = self.refusal();
+        let error_on_failure = self.refusal();
+        // There is at most one Noise state by now: an initiator starts with one, and a responder has kept the one that
+        // decrypted the peer's message. Insecure mode has none.
         let Some(Candidate { state, .. }) = self.candidates.first_mut() else { return Ok(hello) };
 
         let mut message = vec![0; hello.len() + HANDSHAKE_OVERHEAD];
-        let length = state.write_message(&hello, &mut message).map_err(|_| refusal)?;
+        let length = state.write_message(&hello, &mut message).map_err(|_| error_on_failure)?;
         message.truncate(length);
         Ok(message)
     }
@@ -167,6 +174,7 @@ impl Handshake {
     /// Decrypts the peer's handshake message, and returns the `Hello` in it. With public keys, the peer's key must also
     /// be the trusted one for the identity that it claims there.
     pub(super) fn read(&mut self, message: &[u8]) -> Result<Hello, HandshakeError> {
+        // There is one candidate Noise state for each secret or key that the peer may use, and none in insecure mode.
         let is_insecure = self.candidates.is_empty();
         if is_insecure {
             return Ok(Hello::decode(message)?);
@@ -176,6 +184,7 @@ impl Handshake {
         let hello = Hello::decode(&plaintext)?;
 
         if let Some(keys) = &self.keys {
+            // Decrypting has dropped all candidates but the one that succeeded.
             let selected = &self.candidates[0];
             let peer_key = selected.state.get_remote_static();
             if !peer_key.is_some_and(|key| keys.is_trusted(key, &hello)) {
@@ -202,10 +211,12 @@ impl Handshake {
 
     /// Completes the handshake and checks that the peer is compatible.
     pub(super) fn finish(mut self, peer: Hello) -> Result<Session, HandshakeError> {
-        // This fails if the hosts conflict in identity, cluster, protocol version or lease duration.
+        // Compare the two `Hello`s. This fails if the hosts conflict in identity, cluster, protocol version or lease
+        // duration.
         self.own.meet(&peer)?;
 
-        // Reading the peer's message has left one Noise state. In insecure mode there is none, and no encryption.
+        // Of the Noise states for the possible secrets, only the one that decrypted the peer's message is left. In
+        // insecure mode there is none, and no encryption.
         let Some(Candidate { state, secret }) = self.candidates.pop() else {
             return Ok(Session { noise: None, peer, secret: None });
         };

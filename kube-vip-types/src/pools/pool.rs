@@ -81,6 +81,8 @@ impl Pool {
 
         let mut pools: Vec<Self> = Vec::new();
         for entry in entries {
+            // The range includes a CIDR's network and broadcast addresses (its ends). Independently of that, reserved
+            // addresses, such as those ending in .0 or .255, are never allocated.
             let (first, last) = parse_range(entry.trim(), /* skips_ends */ false)?;
             let pool = Self { ranges: vec![(first, last)], allocates_reserved: false };
             if first.is_unspecified() {
@@ -123,10 +125,12 @@ impl Pool {
     pub fn size(&self, family: Family) -> u64 {
         let mut total: u128 = 0;
         for (first, last) in self.ranges_of(family) {
-            // The difference of the two counts covers the range without its first address.
+            // Both counts start at the bottom of the address space and include their argument. So their difference
+            // leaves out `first`, which is added if it is allocatable.
             let after_first =
                 self.allocatable_up_to(last).saturating_sub(self.allocatable_up_to(first));
-            let in_range = if self.contains(first) { after_first + 1 } else { after_first };
+            let is_first_allocatable = self.contains(first);
+            let in_range = if is_first_allocatable { after_first + 1 } else { after_first };
             total = total.saturating_add(in_range);
         }
         total.try_into().unwrap_or(u64::MAX)
