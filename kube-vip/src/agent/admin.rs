@@ -87,8 +87,10 @@ impl Admin {
         let config = Arc::make_mut(config);
         for (balancer, servers) in &self.saved.servers {
             for (server, mode) in servers {
-                take_out_of_proxy(config, balancer, *server);
-                take_out_of_balancer(config, balancer, *server, *mode);
+                zero_weight_in_proxy(config, balancer, *server);
+
+                // With session affinity, `mode` decides whether the server keeps its existing clients.
+                zero_weight_in_balancer(config, balancer, *server, *mode);
             }
         }
     }
@@ -131,7 +133,7 @@ pub(super) fn configured_servers(config: &Config) -> Vec<(&str, SocketAddr)> {
 }
 
 /// Takes `server` out of rotation in the user-space proxy `name`, by giving it the weight 0.
-fn take_out_of_proxy(config: &mut Config, name: &str, server: SocketAddr) {
+fn zero_weight_in_proxy(config: &mut Config, name: &str, server: SocketAddr) {
     for balancer in config.http_balancers.iter_mut().filter(|balancer| balancer.name == name) {
         for backend in balancer.backends.iter_mut().filter(|backend| backend.address == server) {
             backend.weight = 0;
@@ -142,7 +144,7 @@ fn take_out_of_proxy(config: &mut Config, name: &str, server: SocketAddr) {
 /// Takes `server` out of rotation in the load balancer `name`, by giving it the weight 0.
 ///
 /// If the load balancer has session affinity, a drained server keeps its existing clients, and a disabled one does not.
-fn take_out_of_balancer(config: &mut Config, name: &str, server: SocketAddr, mode: ServerMode) {
+fn zero_weight_in_balancer(config: &mut Config, name: &str, server: SocketAddr, mode: ServerMode) {
     for balancer in config.load_balancers.iter_mut().filter(|balancer| *balancer.name == *name) {
         let mut backends = balancer.backends.to_vec();
         for backend in &mut backends {

@@ -21,15 +21,17 @@ const IDLE_FACTOR: u32 = 20;
 pub(super) async fn replicate_sessions(sessions: Sessions, peers: Option<Weak<Peers>>) {
     let mut scan_time = Duration::ZERO;
     loop {
-        // Slow scans run less often, which limits their share of the CPU.
+        // Slow scans run less often, which limits their share of the CPU. `beat` aligns the wakeup with the agent's
+        // other timers.
         beat::sleep(SCAN_INTERVAL.max(scan_time * IDLE_FACTOR)).await;
         if sessions.are_unused() {
             continue;
         }
 
+        // `look` records each client's latest backend from the eBPF flow maps, and expires old sessions.
         let start = Instant::now();
-        let scanned = sessions.clone();
-        if let Ok(Err(error)) = spawn_blocking(move || scanned.look()).await {
+        let sessions_to_scan = sessions.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || sessions_to_scan.look()).await {
             warn!("failed to scan session affinity records; clients may change backend: {error:#}");
         }
         scan_time = start.elapsed();

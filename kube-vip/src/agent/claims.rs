@@ -67,10 +67,10 @@ fn is_conflict(state: &State, claim: &Claim) -> bool {
 /// Reports that another host uses a VIP. If this host owns the VIP, it also defends it by announcing it again, unless
 /// the other host is a member of the cluster: the election settles such conflicts.
 fn handle_conflict(state: &mut State, claim: Claim) {
-    let Claim { address, mac, .. } = claim;
+    let Claim { address, mac, by: protocol, .. } = claim;
     warn!(
         %address, %mac, interface = claim.interface,
-        "address conflict: another host claims the VIP by {}", claim.by
+        "address conflict: another host claims the VIP by {protocol}"
     );
     if let Some(cluster) = &state.cluster {
         cluster.reporter.conflict(&claim);
@@ -79,6 +79,8 @@ fn handle_conflict(state: &mut State, claim: Claim) {
     let is_owner =
         state.desired.dataplane.vips.get(&address).is_some_and(|vip| vip.grant.is_some());
     let must_not_defend = !is_owner || state.member_at(mac).is_some();
+
+    // `note` records the claim, and limits how often a VIP is defended.
     let should_defend = state.conflicts.note(claim, must_not_defend, Instant::now());
     if should_defend {
         info!(%address, %mac, "defending the VIP with an announcement (RFC 5227 §2.4)");

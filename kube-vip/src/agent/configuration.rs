@@ -58,10 +58,13 @@ impl Configs {
         links: &Links,
         is_kubernetes: bool,
     ) -> anyhow::Result<Config> {
+        // `needs_recheck` means that the servable VIPs may change with the host's interfaces or with other instances'
+        // locks, so that pruning must be repeated periodically.
         let mut new = requested.clone();
         let needs_recheck = prune(&mut new, links, &mut self.locks);
 
-        // Interfaces that were added automatically stay in use, even if the new configuration does not need them.
+        // Interfaces that were added automatically stay in use. In Kubernetes, removing one may require reattaching the
+        // eBPF programs. On a plain host, removed backends may still have connections through them.
         if is_kubernetes {
             keep_uplinks(&mut new, &self.active, links);
         } else {
@@ -75,6 +78,8 @@ impl Configs {
 
         self.requested = requested;
         self.needs_recheck = needs_recheck;
+
+        // No refused configuration is left to retry.
         self.deferred = None;
         Ok(new)
     }
@@ -102,7 +107,8 @@ impl Configs {
 impl Agent {
     /// Applies an update from the configuration source: a file or the Kubernetes API.
     ///
-    /// Returns `true` if the update has already reached the data plane, and `false` if the caller must reconcile.
+    /// Returns `true` only for a change of endpoints that was written directly to the data plane. In all other cases,
+    /// the caller must reconcile.
     pub(super) async fn apply_change(&mut self, change: Result<Change, ConfigError>) -> bool {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
         // Wake any `kube-vip reload` command that waits for the file to be read.
@@ -111,13 +117,15 @@ impl Agent {
         match change {
             Ok(Change::Ports(changed)) => return self.apply_endpoint_changes(state, changed),
             Ok(Change::All(config, ports)) => {
+                // Store the Service ports and the configuration for the next plan.
                 self.set_next_ports(state, &ports);
-                let is_applied = self.apply_config_incrementally(state, &config);
-                if !is_applied {
+                let is_activated = self.apply_config_incrementally(state, &config);
+                if !is_activated {
                     self.apply_config(state, *config);
                 }
             }
             Err(error) => {
+                // The source has moved on, so do not retry a configuration that was refused earlier.
                 self.configs.deferred = None;
                 refuse(state, &error.into());
             }
@@ -204,10 +212,11 @@ impl Agent {
             return false;
         }
 
-        let pruned = self.configs.accept_incrementally(new, &self.sources.links.borrow());
-        let Some(pruned) = pruned else { return false };
+        // `servable` is `new` without the VIPs that this host cannot serve.
+        let servable = self.configs.accept_incrementally(new, &self.sources.links.borrow());
+        let Some(servable) = servable else { return false };
 
-        self.activate(state, pruned);
+        self.activate(state, servable);
         true
     }
 
@@ -220,15 +229,19 @@ impl Agent {
     /// Validates a new configuration and activates it, with its health checks and conflict detection. An invalid one is
     /// rejected as a whole, and may be kept for a retry.
     fn apply_config(&mut self, state: &mut State, requested: Config) {
+        // Validate against the interfaces without the VIPs that this agent has assigned, since a VIP may need to move
+        // to another interface.
         let links = self.sources.links.borrow_and_update().clone();
         let links = without_held_vips(links, &state.desired.addresses);
         let is_kubernetes = state.cluster.is_some();
 
-        // Save the configuration for a retry, in case `accept` refuses it; on success, `accept` clears it again. A
-        // plain host retries after any refusal. In Kubernetes, only a configuration that does not fit the host's
-        // interfaces is retried, because those may still change.
+        // A plain host retries after any refusal. Kubernetes retries only if the configuration does not fit the host's
+        // interfaces, which may still change.
         let is_plain_host = !is_kubernetes;
         let retries_if_refused = is_plain_host || check_host(&requested, &links).is_err();
+
+        // `accept` consumes the configuration, so the copy for a retry is stored first. A successful `accept` clears
+        // it.
         self.configs.deferred = retries_if_refused.then(|| requested.clone());
 
         let mut new = match self.configs.accept(requested, &links, is_kubernetes) {
@@ -296,6 +309,8 @@ impl Agent {
         }
 
         let before = std::mem::replace(&mut state.config, config);
+
+        // `has_same_rest` compares everything but VIPs and Services.
         let only_vips_or_services_changed = before.has_same_rest(&state.config);
         if !only_vips_or_services_changed {
             self.resolve_next_hops(state);

@@ -17,7 +17,7 @@ pub(super) struct ConflictDetector {
     targets: watch::Sender<ProbeTargets>,
     results: watch::Receiver<ProbeResults>,
     /// VIPs that need no more probes: found unused, or already owned by a peer.
-    settled: BTreeSet<IpAddr>,
+    exempt_vips: BTreeSet<IpAddr>,
     /// Conflicting VIPs and the MAC address that answers for each.
     conflicts: BTreeMap<IpAddr, Mac>,
 }
@@ -25,16 +25,17 @@ pub(super) struct ConflictDetector {
 impl ConflictDetector {
     /// Starts duplicate address detection, which probes whether another host already answers for a configured VIP.
     pub(super) fn start(config: &Config, links: &Links) -> Self {
-        // Skip VIPs left on the interface by a previous agent: they would be removed while being probed.
-        let mut settled = BTreeSet::new();
+        // Do not probe the VIPs that a previous agent has left on the interface. This host may not own a VIP until its
+        // probe ends, so the address would be removed meanwhile.
+        let mut exempt_vips = BTreeSet::new();
         if let Some(link) = links.get(&config.interface) {
             let addresses = link.addresses.iter().map(ipnet::IpNet::addr);
-            settled.extend(addresses.filter(|address| config.vips.contains(address)));
+            exempt_vips.extend(addresses.filter(|address| config.vips.contains(address)));
         }
 
         let targets = watch::Sender::default();
         let results = duplicates::follow(targets.subscribe());
-        let detector = Self { targets, results, settled, conflicts: BTreeMap::new() };
+        let detector = Self { targets, results, exempt_vips, conflicts: BTreeMap::new() };
         detector.update_probe_targets(config, links);
         detector
     }
@@ -60,7 +61,10 @@ impl ConflictDetector {
 
         let mut addresses = BTreeMap::new();
         for (address, vip) in config.vips.iter() {
-            if vip.is_routed() || service_vips.contains(address) || self.settled.contains(address) {
+            if vip.is_routed()
+                || service_vips.contains(address)
+                || self.exempt_vips.contains(address)
+            {
                 continue;
             }
 
@@ -135,7 +139,7 @@ impl ConflictDetector {
 
     /// Records that no other host uses `vip`, and stops probing it.
     fn mark_conflict_free(&mut self, vip: &IpAddr) {
-        self.settled.insert(*vip);
+        self.exempt_vips.insert(*vip);
         if self.conflicts.remove(vip).is_some() {
             info!(%vip, "VIP is no longer in use by another host");
         }
@@ -168,7 +172,7 @@ mod tests {
         let mut conflict_detector = ConflictDetector {
             targets: watch::channel(ProbeTargets::default()).0,
             results: watch::channel(results).1,
-            settled: BTreeSet::new(),
+            exempt_vips: BTreeSet::new(),
             conflicts: BTreeMap::new(),
         };
         conflict_detector.update_probe_targets(&config, &links);

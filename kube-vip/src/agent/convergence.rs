@@ -37,9 +37,9 @@ impl Convergence {
     /// they are held back until its view of the cluster is complete, or for at most [`CONVERGENCE_TIMEOUT`].
     ///
     /// `is_complete` means that the eBPF programs are loaded and all peers are known. `had_routes` means that the last
-    /// plan had routes.
+    /// plan had routes, whether or not they were held back.
     pub(super) fn evaluate(&mut self, is_complete: bool, had_routes: bool, now: Instant) -> bool {
-        // Without routes nothing is held back, so no timeout runs.
+        // The timeout starts only once there are routes to announce.
         if !had_routes {
             self.waits_since = None;
             self.is_converged = is_complete;

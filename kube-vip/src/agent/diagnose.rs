@@ -20,8 +20,8 @@ use crate::status::{Code, Condition, HOST, Status};
 use crate::text::quote;
 use crate::tools::doctor::{Examination, Running, Subject, examine};
 
-/// Describes the running agent for the checks of `kube-vip doctor`. Only the VIPs that pass `is_relevant` are included,
-/// sorted by whether this host or another owns them.
+/// Describes the running agent for the checks of `kube-vip doctor`. Only the VIPs that pass `is_relevant` are included.
+/// They are split into those that this host owns, and those that another host announces on the link.
 fn describe_agent(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
     let mut owned = BTreeSet::new();
     let mut owned_elsewhere = BTreeSet::new();
@@ -30,8 +30,11 @@ fn describe_agent(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) ->
             continue;
         }
 
+        // Without failover, each VIP has a fixed owner, even if this host does not know which.
         let has_owner = vip.owner.is_some() || !snapshot.config.election.fails_over();
         let is_owned_here = vip.grant.is_some();
+
+        // The checks probe other hosts' VIPs by ARP or NDP, which works only on the link.
         let is_announced_on_link = !vip.routed && !vip.host_address;
         if is_owned_here {
             owned.insert(*address);
@@ -40,6 +43,7 @@ fn describe_agent(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) ->
         }
     }
 
+    let connected_peers = snapshot.reached.clone();
     let kubernetes = snapshot.manager.as_ref().map(|manager| {
         let access = api::access(manager).with_installation(snapshot.installation.clone());
         (manager.clone(), access)
@@ -54,7 +58,7 @@ fn describe_agent(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) ->
             owned_elsewhere,
             uplinks: snapshot.summary.uplinks.clone(),
             connections: snapshot.connections.clone(),
-            peers: snapshot.reached.clone(),
+            peers: connected_peers,
             blocked_replies: status::blocked_replies(snapshot).collect(),
         }),
     }
@@ -113,17 +117,20 @@ async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     let snapshot = reader.read(Some(name)).await;
     let status = status_by_name(&snapshot, name)?;
     let ports = ports(&snapshot, &status);
-    let subject =
+
+    // Describe the agent with only the VIPs of this Service or load balancer.
+    let agent =
         describe_agent(&snapshot, |address| status.vips.iter().any(|vip| vip.address == *address));
     drop(snapshot);
 
-    let running = subject.running.as_ref().context("the agent is not running")?;
-    let (examination, duplicate_addresses) = Examination::of(&subject, running, ports).await?;
+    // Run the probes.
+    let running = agent.running.as_ref().context("the agent is not running")?;
+    let (examination, duplicate_addresses) = Examination::of(&agent, running, ports).await?;
 
     // The probes have taken time, so the steps use a fresh status.
     let snapshot = reader.read(Some(name)).await;
     let status = status_by_name(&snapshot, name)?;
-    let mut steps = examination.steps(&subject, running, &status, &duplicate_addresses);
+    let mut steps = examination.steps(&agent, running, &status, &duplicate_addresses);
     ensure!(!steps.is_empty(), "{} is not balanced now; `kube-vip status` says why", quote(name));
 
     // An unready agent may have tested an outdated version of the Service.
@@ -153,12 +160,15 @@ pub(super) async fn diagnose_agent(reader: &Reader) -> Vec<Condition> {
 }
 
 /// Answers a control socket request for the agent's conditions, which are its problems and notices. `scope` selects
-/// which ones.
+/// which ones. `reader` takes snapshots of the agent's state, for one Service or, with `None`, for all.
 pub(super) async fn conditions(reader: Reader, scope: Scope) -> ConditionsResponse {
     let conditions = match scope {
         Scope::Warnings { service } => reader.read(service.as_deref()).await.warnings(),
+        // Only those of the host as a whole.
         Scope::Host => reader.read(None).await.conditions.all().to_vec(),
+        // All known ones, plus the findings of new probes.
         Scope::Probed => diagnose_agent(&reader).await,
+        // All known ones, including those of VIPs, Services and peers, without probing.
         Scope::Known => {
             let mut known = Vec::new();
             status::add_conditions(&mut known, &*reader.read(None).await);

@@ -47,6 +47,7 @@ pub(super) fn announcers(
         all.push(Box::new(link_announcer(dataplane)?));
     }
 
+    // With `is_mixed`, some addresses may be announced by BGP although the others are announced on a link.
     if let Some(Routing { table: Some(table), .. }) = &config.routing {
         all.push(Box::new(TableAnnouncer::new(table.clone(), &run_dir(), &config.instance)?));
     } else if config.routing.is_some() || config.features.is_mixed {
@@ -58,13 +59,16 @@ pub(super) fn announcers(
 
 /// Creates the announcer that sends gratuitous ARP and neighbour advertisements for the VIPs that this host owns.
 fn link_announcer(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use<>> {
-    // `open_fenced` marks the frames as this agent's, for its eBPF programs. An agent without eBPF leaves them
-    // unmarked, so that any programs left by an earlier agent take it for another load balancer, and stop balancing.
-    let uses_ebpf = !dataplane.has_rules();
+    // `open_fenced` marks the frames as this agent's, for its eBPF programs. With nftables, the frames stay unmarked.
+    // Programs that an earlier agent has left then see them as a foreign claim, and stop balancing.
+    let uses_nftables = dataplane.has_rules();
+    let uses_ebpf = !uses_nftables;
     let socket = if uses_ebpf { PacketSocket::open_fenced() } else { PacketSocket::open() };
     let socket = socket.context("failed to open a packet socket to announce VIPs")?;
 
     let fence = dataplane.fence();
+
+    // Counting the announcements would keep an entry for every VIP that was ever announced.
     Ok(LinkAnnouncer::new(socket, move |vip| fence.may_announce(vip)).without_counts())
 }
 

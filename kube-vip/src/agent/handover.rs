@@ -11,8 +11,8 @@ use crate::connections::Verdicts;
 use crate::view::{View, VipRole, VipRoles};
 
 /// How long the Leases are left to the peers. If none takes them, this node serves what it can.
-const OFFER_TIME: Duration = Duration::from_secs(3);
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const OFFER_DURATION: Duration = Duration::from_secs(3);
+const FAILED_OFFER_BACKOFF: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Handover {
@@ -42,17 +42,20 @@ impl Handover {
         let movable = movable_addresses(&view.config);
         self.schedule_offer(&movable, &view.standings, now);
 
-        let is_offering = self.offer_started_at.is_some_and(|start| now < start + OFFER_TIME);
+        let is_offering = self.offer_started_at.is_some_and(|start| now < start + OFFER_DURATION);
         if is_offering { movable } else { Vec::new() }
     }
 
-    /// Starts to offer `addresses` to the peers if this node owns any of them, unless the last offer is too recent.
+    /// Starts an offer if this node owns any of `addresses`: it gives them up for [`OFFER_DURATION`], so that peers can
+    /// take them. Offers are rate-limited.
     fn schedule_offer(&mut self, addresses: &[IpAddr], roles: &VipRoles, now: Instant) {
         // After an offer that the peers have not taken completely, the next one comes much later.
         let have_all_moved = addresses
             .iter()
             .all(|vip| matches!(roles.get(vip), Some(VipRole::Follower { owner: Some(_) })));
-        let offer_interval = if have_all_moved { OFFER_TIME } else { RETRY_INTERVAL };
+        let offer_interval = if have_all_moved { OFFER_DURATION } else { FAILED_OFFER_BACKOFF };
+
+        // The start time of the last offer blocks a new one, until it is forgotten here.
         if self.offer_started_at.is_some_and(|start| start + offer_interval <= now) {
             self.offer_started_at = None;
         }
@@ -67,7 +70,7 @@ impl Handover {
     /// The time until this node stops offering its addresses to the peers, and may own them again. `None` if it is not
     /// offering them.
     pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
-        (self.offer_started_at? + OFFER_TIME).checked_duration_since(now)
+        (self.offer_started_at? + OFFER_DURATION).checked_duration_since(now)
     }
 }
 

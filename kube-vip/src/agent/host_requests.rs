@@ -108,6 +108,9 @@ async fn reread_file(reader: &Reader) -> Result<()> {
         state.api.is_none(),
         "this agent follows the Kubernetes API, and has no file to reload"
     );
+
+    // Without a file, `config_path` holds the text "the command line". An absolute path thus names a file, even one
+    // that is missing at the moment.
     ensure!(
         state.config_path.is_absolute() || state.config_path.exists(),
         "this agent has no file to reload"

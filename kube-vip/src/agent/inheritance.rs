@@ -43,9 +43,11 @@ impl Inheritance {
         self.deadlines.clear();
     }
 
-    /// Under a Raft quorum, keeps the VIPs that this host owned in the `previous` view assigned for up to
-    /// [`LAPSE_TIMEOUT`]. Ownership lapses briefly while the quorum replaces its leader, and removing the addresses
-    /// would reset their clients.
+    /// Lets the VIPs that this host owned in the `previous` view stay on their interfaces for up to [`LAPSE_TIMEOUT`].
+    /// Anycast and tunnel VIPs are excepted.
+    ///
+    /// This applies only under a Raft quorum. Ownership lapses briefly while the quorum replaces its leader, and
+    /// removing the addresses would reset their clients.
     pub(super) fn keep_owned_vips(&mut self, previous: &View, now: Instant) {
         if !matches!(previous.config.election, Election::Quorum(_)) {
             return;

@@ -104,7 +104,8 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     let mut signals = Signals::listen()?;
     let instance = instance::file_name(&manager.instance);
 
-    // Wait until any other agent of this instance has exited.
+    // `Preload` loads the eBPF programs ahead of time. Creating it takes the instance lock, and so waits until any
+    // other agent of this instance has exited.
     let mut preload = tokio::select! {
         preload = Preload::new(&instance, &manager) => preload,
         _ = signals.end() => return Ok(()),
@@ -113,14 +114,14 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     // Connect to the cluster, and meanwhile tell status requests that the agent is starting. `start::run` binds the
     // control socket again, and reports any error.
     let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
-    let setup = tokio::select! {
-        setup = join_and_preload(&manager, options, &mut preload) => setup.map(Some),
+    let join_result = tokio::select! {
+        joined = join_and_preload(&manager, options, &mut preload) => joined.map(Some),
         _ = signals.end() => Ok(None),
         () = waiting::serve(socket.as_ref(), &manager) => Ok(None),
     };
     drop(socket);
 
-    let result = match setup {
+    let result = match join_result {
         Ok(Some(setup)) => {
             start::run(setup, UpgradeRole::NotUpgradable, &mut preload, &mut signals)
                 .await

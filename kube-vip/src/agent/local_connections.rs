@@ -116,7 +116,7 @@ fn ports_in_conntrack(ports: &Ports) -> Ports {
     let mut used = Ports::new();
     let result = Filter::open().and_then(|filter| {
         filter.connections(|connection| {
-            if let Some(port) = proxied_port(&connection)
+            if let Some(port) = destination_before_dnat(&connection)
                 && ports.contains(&port)
             {
                 used.insert(port);
@@ -133,9 +133,10 @@ fn ports_in_conntrack(ports: &Ports) -> Ports {
 
 /// The original destination of a conntrack entry, if the connection is open and NAT has changed that destination, as a
 /// service proxy does.
-fn proxied_port(connection: &Connection) -> Option<TransportAddr> {
-    let target = connection.target;
-    let is_translated = connection.server != target;
+fn destination_before_dnat(connection: &Connection) -> Option<TransportAddr> {
+    let original = connection.target;
+    let after_dnat = connection.server;
+    let is_translated = after_dnat != original;
     if connection.is_closed || !is_translated {
         return None;
     }
@@ -143,5 +144,5 @@ fn proxied_port(connection: &Connection) -> Option<TransportAddr> {
     let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
         .into_iter()
         .find(|protocol| *protocol as u8 == connection.protocol)?;
-    Some((target.ip(), target.port(), protocol))
+    Some((original.ip(), original.port(), protocol))
 }

@@ -72,6 +72,7 @@ impl Agent {
         signals: &mut Signals,
         keep_on_exit: bool,
     ) -> Exit {
+        // `beat` aligns the ticks with the agent's other timers, to save wakeups.
         let mut tick = beat::interval(TICK);
         let mut resync = interval(RESYNC);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -79,7 +80,7 @@ impl Agent {
         let connection_monitor = self.state.lock().await.connections.clone();
 
         loop {
-            let conflict_result =
+            let conflict_probe_changed =
                 OptionFuture::from(self.conflict_detector.as_mut().map(ConflictDetector::changed));
 
             let next = tokio::select! {
@@ -89,11 +90,12 @@ impl Agent {
                 _ = tick.tick() => self.tick().await,
                 Some(change) = events.changes.recv() => self.handle_change(change).await,
 
-                // Another host has announced or answered for a VIP.
+                // Another host has announced a VIP by ARP or neighbour discovery.
                 Some(claim) = events.claims.recv() => {
                     self.handle_claim(claim).await;
                     Next::Wait
                 }
+                // Another agent has answered for VIPs of this host, as during a partition.
                 Some(addresses) = events.contested_vips.recv() => {
                     self.defend(addresses).await;
                     Next::Wait
@@ -103,12 +105,13 @@ impl Agent {
                 () = events.clock_stalled.notified() => Next::Reconcile,
                 // A command such as `kube-vip drain` has changed the state.
                 () = events.plan_requested.notified() => Next::Reconcile,
+                // The election's state may have changed since the last iteration.
                 () = self.election.changed(self.last_iteration) => Next::Reconcile,
-                // The session affinity map needs an update.
+                // The eBPF map of the clients that session affinity binds to another backend needs an update.
                 () = self.sessions.strayed() => Next::Reconcile,
                 () = connection_monitor.changed() => Next::Reconcile,
                 loaded = self.ipv6_upgrade.loaded() => self.handle_ipv6_programs(loaded, tasks).await,
-                Some(()) = conflict_result => Next::Reconcile,
+                Some(()) = conflict_probe_changed => Next::Reconcile,
                 () = self.sources.changed() => self.handle_observation().await,
 
                 () = sleep_until(next_plan_at.unwrap_or_else(Instant::now)), if next_plan_at.is_some() => {
@@ -181,7 +184,8 @@ impl Agent {
     }
 
     /// Decides whether the data plane stays in the kernel after the agent has exited. Only SIGTERM can keep it; SIGINT
-    /// always removes it.
+    /// always removes it. `keep_on_exit` comes from the flags or the environment, and the configuration file has a
+    /// setting of the same name.
     async fn shutdown_mode(&self, signal: SignalKind, keep_on_exit: bool) -> ShutdownMode {
         let may_keep = keep_on_exit
             || self.configs.active.keep_on_exit
@@ -219,21 +223,23 @@ impl Agent {
     /// Housekeeping that runs once a second. It asks for a reconciliation if the state of some peer has changed.
     async fn tick(&mut self) -> Next {
         self.record_heartbeat();
+
+        // No change is being applied, so status requests need no saved copy of the state.
         self.snapshot.clear();
         self.tick_election().await;
 
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
 
-        // The conntrack driver gets the Services after its tick, so that it acts on them only in the next one, when the
-        // plan has caught up with them.
+        // The conntrack driver will act on these Services in the next tick. By then, the plan has caught up with them.
         if let Some(services) = state.cluster.as_ref().and_then(Cluster::services) {
             state.drivers.conntrack.update_services(services);
         }
 
+        // Report the results of the connection monitor.
         let monitor = state.connections.for_report();
         report_to_kubernetes(state, &monitor, &mut self.connection_events);
-        report_strays(state, &monitor);
+        report_connections_of_peers(state, &monitor);
 
         let have_peers_changed = self.peers.tick(state, &self.sources);
         if have_peers_changed { Next::Reconcile } else { Next::Wait }
@@ -314,7 +320,7 @@ fn report_to_kubernetes(
 
 /// Tells the peers of any "strays": connections that this host serves although the hash tables assign them to a peer.
 /// The peers could not otherwise pass on the ICMP errors that belong to them.
-fn report_strays(state: &State, monitor: &Monitor) {
+fn report_connections_of_peers(state: &State, monitor: &Monitor) {
     let serves_connections_of_peers = monitor.verdicts().has_returned_flows;
     if serves_connections_of_peers && let Some(peers) = &state.drivers.peers {
         peers.report_strays();

@@ -99,8 +99,9 @@ fn return_paths(hops: &Hops, links: &Links) -> ReturnPaths {
             _ => continue,
         };
 
-        if let Some(link) = links.values().find(|link| link.index == interface) {
-            let next_hop = Link { interface, there: mac, own: link.mac };
+        if let Some(device) = links.values().find(|link| link.index == interface) {
+            // `there` is the destination MAC address of the replies, and `own` their source.
+            let next_hop = Link { interface, there: mac, own: device.mac };
             paths.insert(*client, (next_hop, is_routed));
         }
     }

@@ -32,7 +32,10 @@ pub(super) fn without_held_vips(mut links: Links, held: &CowSet<HeldAddress>) ->
 /// Returns whether the result depends on the host's interfaces or on other instances' locks. The caller must then prune
 /// again from time to time, because those may change.
 pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) -> bool {
+    // Replace alternative interface names (altnames) with the primary ones.
     use_primary_names(config, links);
+
+    // Read this first, because `find_vip_interfaces` replaces the interfaces that the VIPs have requested.
     let has_vips_with_own_interface = config.vips.interfaces().next().is_some();
     find_vip_interfaces(config, links);
 
@@ -42,6 +45,8 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
         if let Some(error) = vip_error(vip, config, links) {
             return Some(error);
         }
+
+        // Lock the VIP for this instance. That fails if another instance has it.
         locks.take(vip).err().map(|error| error.to_string())
     });
     let has_removed_vips = before_pruning.is_some();
@@ -93,8 +98,10 @@ fn changed_vips_if_few(old: &Config, new: &Config) -> Option<Vec<IpAddr>> {
     Some(changed)
 }
 
-/// Returns those of the `changed` VIPs that `requested` has, each assigned to an interface of this host. Returns `None`
-/// if that would alter another setting of the `active` configuration, such as its list of uplinks.
+/// Assigns each `changed` VIP to an interface of this host, and returns these VIPs. One that `requested` lacks was
+/// removed, and is skipped.
+///
+/// Returns `None` if that would alter another setting of the `active` configuration, such as its list of uplinks.
 fn assign_interfaces(
     changed: &[IpAddr],
     active: &Config,
@@ -105,10 +112,13 @@ fn assign_interfaces(
     let vips =
         changed.iter().filter_map(|vip| Some((*vip, requested.vips.get(vip)?.clone()))).collect();
     let mut scratch = Config { vips, services: ServicesByName::new(), ..active.clone() };
+
+    // Resolve alternative interface names (altnames), and then each VIP's requested interface.
     use_primary_names(&mut scratch, links);
     find_vip_interfaces(&mut scratch, links);
 
-    if !scratch.has_same_rest(active) {
+    let differs_only_in_vips_and_services = scratch.has_same_rest(active);
+    if !differs_only_in_vips_and_services {
         return None;
     }
     Some(scratch.vips)

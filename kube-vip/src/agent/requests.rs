@@ -56,17 +56,21 @@ async fn findings(reader: Reader) -> Answer {
     Answer::Findings(conditions.into_iter().map(Into::into).collect())
 }
 
-/// Carries out an admin command on this host alone: `move` and `drain` under VRRP, or `drain` with routes.
-async fn run_without_quorum(reader: &Reader, order: &AdminCommand) -> Answer {
+/// Carries out an admin command on this host alone. VRRP supports `move` and `drain`. A host that announces routes
+/// supports `drain`, which withdraws them.
+///
+/// Success is answered with `Answer::Ordered(Ok(()))`. `reader` is used only to lock the state.
+async fn run_without_quorum(reader: &Reader, command: &AdminCommand) -> Answer {
     let state = &mut *reader.state.lock().await;
     if state.config.election.vrrp().is_some() {
-        return match host_requests::run_vrrp_command(state, order) {
+        return match host_requests::run_vrrp_command(state, command) {
             Ok(()) => Answer::Ordered(Ok(())),
             Err(error) => Answer::Refused(error.to_string()),
         };
     }
 
-    if let AdminCommand::Drain { host, drained } = order
+    // `drain` returns `None` if this host announces no routes.
+    if let AdminCommand::Drain { host, drained } = command
         && let Some(answer) = drain(state, host, *drained)
     {
         return answer;

@@ -99,7 +99,8 @@ impl Agent {
 
         mode.log();
         self.election.stop().await;
-        // A running load of eBPF programs would otherwise create pins after the cleanup.
+        // Wait for any background load of the eBPF programs for IPv6, which would otherwise create pins after the
+        // cleanup.
         self.ipv6_upgrade.settle().await;
 
         let mut state = self.state.lock().await;
@@ -115,13 +116,14 @@ impl Agent {
                 self.sysctls.close();
             }
             ShutdownMode::Keep => {
-                vacate(&mut state).await;
+                mark_vips_released(&mut state).await;
                 // Leak the state, because dropping its driver would remove unpinned objects and clsact filters.
                 std::mem::forget(Arc::clone(&self.state));
             }
         }
 
-        // Stop the probes and release the VIP locks first, because the last API writes below may take a second.
+        // Stop the probes, which `into_checks` drops, and release the VIP locks, which `configs` holds. Both come
+        // first, because the last API writes below may take a second.
         let health_checks = self.sources.into_checks();
         drop((self.http, self.configs, self.heartbeat));
 
@@ -153,11 +155,11 @@ impl Agent {
     }
 }
 
-/// Tells the data plane that stays in the kernel that this host has given up its VIPs. That is for a successor which
-/// cannot remove it, such as another load balancer.
+/// Tells the data plane that stays in the kernel that this host has given up its VIPs. Otherwise its fence would block
+/// another load balancer on this host from announcing them, until the fence expires.
 ///
 /// Does nothing if the routes are kept for a graceful restart, or if VIPs never fail over.
-async fn vacate(state: &mut State) {
+async fn mark_vips_released(state: &mut State) {
     let keeps_routes = state.config.awaits_restart();
     if keeps_routes || !state.config.election.fails_over() {
         return;

@@ -78,30 +78,37 @@ impl Sources {
     /// Starts the background tasks that every agent needs to observe its surroundings: interfaces, next hops and probes
     /// of the peers. The channels of the optional ones hold a default value until those are started.
     pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
+        // The inputs of the tasks: the addresses whose next hops are needed, the backends' health checks, the
+        // interfaces to test for ARP flux, and the frontends to check against the firewall.
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = Checks::default();
         let flux_probe = watch::Sender::default();
         let balanced = watch::Sender::default();
 
-        // The inputs of the failure detector, which starts from the blocked paths that the previous agent has saved.
+        // The inputs of the failure detector: the peers to probe, and the blocked paths that the previous agent has
+        // saved.
         let targets = watch::Sender::default();
         let saved_paths = SavedPaths::read(&config.instance);
-        let mut detector = probes::Inputs::new(targets.subscribe());
-        detector.inherited.clone_from(saved_paths.blockages());
+        let mut detector_inputs = probes::Inputs::new(targets.subscribe());
+        detector_inputs.inherited.clone_from(saved_paths.blockages());
 
-        // The failure detector's outputs.
+        // The failure detector's outputs: the paths with a stateful firewall, each host's ping state, and the hosts
+        // that have stopped answering ping.
         let results = probes::Results::default();
         let stateful_paths = results.stateful_paths.subscribe();
         let liveness = results.liveness.subscribe();
         let down = results.down.subscribe();
 
-        // Start the tasks that watch the interfaces, resolve next hops and probe the peers.
+        // Start the tasks that watch the interfaces, resolve next hops and probe the peers. Next hops are probed less
+        // often if the cluster's `pace` or the ping results allow it.
         let links = links::follow().await?;
-        let peers =
-            neighbours::Peers { pace: detector.pace.subscribe(), liveness: liveness.clone() };
+        let peers = neighbours::Peers {
+            pace: detector_inputs.pace.subscribe(),
+            liveness: liveness.clone(),
+        };
         let hops = neighbours::follow_at(destinations.subscribe(), peers).await?;
         let (probes, notifier) =
-            probes::start(detector.clone(), results, links.clone(), hops.clone());
+            probes::start(detector_inputs.clone(), results, links.clone(), hops.clone());
 
         Ok(Self {
             links,
@@ -113,7 +120,7 @@ impl Sources {
             saved_paths,
             expects_services: false,
             targets,
-            detector,
+            detector: detector_inputs,
             notifier,
             election_port: None,
             liveness,
@@ -142,13 +149,19 @@ impl Sources {
     /// Starts watching the host's firewall rules. If `affects_plan` is false, the rules are read only once something is
     /// balanced, and merely cause warnings.
     pub(super) async fn watch_firewall(&mut self, affects_plan: bool) {
-        let balanced = self.balanced.subscribe();
+        // `firewall_rules` gets the host's raw rules, and `firewall` the results of checking rules against the
+        // frontends.
+        let frontends = self.balanced.subscribe();
         if affects_plan {
             self.firewall_rules = firewall::follow_rules().await;
-            self.firewall = firewall::follow_planned(balanced, self.planned_rules.subscribe());
+
+            // Check the rules as the last plan has seen them.
+            self.firewall = firewall::follow_planned(frontends, self.planned_rules.subscribe());
         } else {
-            self.firewall_rules = firewall::follow_rules_once_needed(balanced.clone());
-            self.firewall = firewall::follow_planned(balanced, self.firewall_rules.clone());
+            self.firewall_rules = firewall::follow_rules_once_needed(frontends.clone());
+
+            // Check the raw rules.
+            self.firewall = firewall::follow_planned(frontends, self.firewall_rules.clone());
         }
     }
 
@@ -169,7 +182,8 @@ impl Sources {
 
     /// Sets the peers to probe, and whether the paths to them are tested with TCP too.
     pub(super) fn set_probe_targets(&self, config: &Config, mut targets: Targets) {
-        // The election listens on the peer port, so it must stay open even without peers to probe.
+        // The election shares the prober's socket. Give the prober an address and a port, so that the socket stays open
+        // even without peers to probe.
         if targets.peers.is_empty()
             && let Some(port) = self.election_port
         {
@@ -177,10 +191,11 @@ impl Sources {
             targets.port = port;
         }
 
-        // Paths to peers are tested with TCP if this host may forward TCP over them, unless WireGuard is in use.
+        // Paths that may carry TCP are tested for stateful firewalls, unless WireGuard is in use. Such TCP may belong
+        // to future Services, to configured load balancers or to existing Services.
         let has_services_and_paths = !config.services.is_empty() && !targets.paths.is_empty();
-        let may_forward_tcp =
-            self.expects_services || plan::may_forward_tcp(config) || has_services_and_paths;
+        let has_tcp_balancers = plan::may_forward_tcp(config);
+        let may_forward_tcp = self.expects_services || has_tcp_balancers || has_services_and_paths;
         send_if_changed(&self.detector.tests_tcp, may_forward_tcp && config.wireguard.is_none());
         send_if_changed(&self.targets, targets);
     }
@@ -233,6 +248,8 @@ impl Sources {
         suspects: &BTreeSet<IpAddr>,
     ) {
         let at_full_rate = if receives_clients { hosts.clone() } else { &hosts & suspects };
+
+        // `for_tables` has the full-rate hosts that the load balancing tables need; the election has a set of its own.
         self.detector.heartbeats.send_if_modified(|wanted| {
             let has_changed = wanted.for_tables != at_full_rate || wanted.background != hosts;
             wanted.for_tables = at_full_rate;
@@ -243,15 +260,19 @@ impl Sources {
 
     /// Returns the channels through which the Lease election talks to the other agents on `port` and observes the
     /// network. With them, VIPs keep an owner while the API server is down.
+    ///
+    /// `contested_vips` is sent the VIPs of this host for which another agent has answered too.
     pub(super) fn open_group_channels(
         &mut self,
         port: u16,
-        contested: mpsc::Sender<Vec<IpAddr>>,
+        contested_vips: mpsc::Sender<Vec<IpAddr>>,
     ) -> Connections {
         self.election_port = Some(port);
         let dead_links = watch::Sender::default();
         self.dead_links = dead_links.subscribe();
 
+        // This bundle of channels shares the failure detector's socket: `datagrams` has whatever arrives there apart
+        // from the detector's own messages.
         Connections {
             dead_links,
             messages: self.detector.messages.clone(),
@@ -260,7 +281,7 @@ impl Sources {
             datagrams: self.notifier.other_datagrams(),
             heartbeats: self.detector.heartbeats.clone(),
             liveness: self.liveness.clone(),
-            contested,
+            contested: contested_vips,
         }
     }
 
@@ -270,15 +291,16 @@ impl Sources {
         let planned = firewall::Planned {
             firewall: view.firewall().cloned().unwrap_or_default(),
             policy: DeliveryPolicy::of(view),
+            // A route that bans clients is worth a warning only beside a service proxy, where it would have taken
+            // effect.
             route_ban: self.unrouted.borrow().banned.filter(|_| view.has_service_proxy),
         };
         send_if_changed(&self.planned_rules, planned);
 
+        // `view.forwards` is set only with the nftables data plane.
+        let by_nftables = view.forwards.is_some();
         let frontends = desired.dataplane.frontends.clone();
-        send_if_changed(
-            &self.balanced,
-            Balanced { frontends, by_nftables: view.forwards.is_some() },
-        );
+        send_if_changed(&self.balanced, Balanced { frontends, by_nftables });
         self.firewall.borrow().warnings.values().cloned().collect()
     }
 
@@ -290,11 +312,14 @@ impl Sources {
     pub(super) async fn start_checks(&mut self, config: &Config) {
         self.checks.set(&plan::checks(config), &self.saved_verdicts.read());
 
-        // A check that holds its connection open is not waited for. The others need a reliable result, or an error.
+        // Wait until each check has a reliable result or an error. The checks that hold their connection open are
+        // exempt.
         let results = self.health.wait_for(|all| {
             all.iter().all(|(check, health)| {
-                let has_result = health.sure || health.error.is_some();
-                check.how.held || has_result
+                let is_reliable = health.sure;
+                let has_result = is_reliable || health.error.is_some();
+                let holds_connection = check.how.held;
+                holds_connection || has_result
             })
         });
         drop(timeout(FIRST_CHECK_TIMEOUT, results).await);

@@ -144,9 +144,10 @@ impl Agent {
 }
 
 impl State {
-    /// The state before the first plan; `source` is the name of the configuration's source.
+    /// The state before the first plan. `source_name` is the path of the configuration file, or else a description of
+    /// the source.
     pub(super) fn new(
-        source: &str,
+        source_name: &str,
         view: View,
         probes: watch::Receiver<Probes>,
         connections: Monitor,
@@ -155,9 +156,11 @@ impl State {
         api: Option<Access>,
     ) -> Self {
         Self {
-            config_path: source.into(),
+            config_path: source_name.into(),
             config: Arc::clone(&view.config),
+            // The overrides from commands, such as drained servers.
             admin: Admin::load(&view.config.instance),
+            // No configuration has been rejected.
             refused: None,
             view,
             desired: Desired::default(),
@@ -173,15 +176,18 @@ impl State {
             vrrp: Vec::new(),
             conflicts: Conflicts::default(),
             peer_macs: PeerMacs::default(),
+            // The history of the VIPs' owners.
             owners: Owners::default(),
             bind_errors: Vec::new(),
             firewall_warnings: Vec::new(),
             path_events: PathEvents::default(),
             election_notice: None,
+            // `kube-vip drain` has not withdrawn the routes.
             is_drained: false,
             plan_requested: Arc::default(),
             reloaded: watch::Sender::default(),
             planned: watch::Sender::default(),
+            // No previous agent is finishing its connections after an upgrade.
             draining: Draining::default(),
             has_started: false,
             has_logged_ready: false,

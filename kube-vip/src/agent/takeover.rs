@@ -79,6 +79,7 @@ impl Agent {
         let deadline = Instant::now() + TIMEOUT;
 
         while self.sources.probes.borrow().values().any(has_live_agent) {
+            // Show the liveness checks that the main loop is not stuck.
             self.record_heartbeat();
 
             // A new owner shows itself by an announcement on the link or, for a routed VIP, through the election.
@@ -94,6 +95,7 @@ impl Agent {
                 return;
             }
 
+            // Wait briefly for any change of the election since the main loop's last iteration.
             let has_election_changed =
                 timeout(POLL_INTERVAL, self.election.changed(self.last_iteration)).await.is_ok();
             if has_election_changed {
@@ -103,7 +105,8 @@ impl Agent {
     }
 }
 
-/// The VIPs that this host owns and balances, and whose connections its kernel would reset without the eBPF programs.
+/// The VIPs that another host must take over before this agent removes its eBPF programs at shutdown. These are the
+/// ones that it owns and balances, whose connections its kernel would otherwise reset.
 fn vips_to_wait_for(state: &State) -> BTreeSet<IpAddr> {
     let mut vips = BTreeSet::new();
     for (vip, ..) in state.desired.dataplane.frontends.keys() {

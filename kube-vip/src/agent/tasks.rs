@@ -31,7 +31,10 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    /// Reads the events of newly loaded programs.
+    /// Spawns a task that reads the events of newly loaded eBPF programs, and passes each to its channel.
+    ///
+    /// `claims` gets other hosts' announcements of a VIP, and `moved` the clients with a new MAC address. `refused` is
+    /// signalled when the programs have withheld a backend's refusal of a connection.
     pub(super) fn spawn_event_listener(&mut self, dataplane: &mut Driver) {
         if let Some(buffer) = dataplane.events() {
             self.set.spawn(ebpf_events::dispatch(
@@ -79,15 +82,20 @@ impl Agent {
     ) -> impl Future<Output = ()> + use<> {
         let reader = self.snapshot.reader(&self.state);
         let heartbeat = self.heartbeat.subscribe();
+
+        // Under a Raft quorum, admin commands ("orders") go to it through this client.
         let admin_client = self.election.member().map(|member| member.orders());
 
         async move {
             tokio::join!(
-                // The handlers are for ordinary requests, `doctor NAME`, conditions, and commands for this host.
                 socket.serve_with_doctor(
+                    // Ordinary requests, such as the status.
                     |request| requests::reply(&reader, &heartbeat, admin_client.as_ref(), request),
+                    // `kube-vip doctor NAME`.
                     |name| diagnose::steps(reader.clone(), name),
+                    // Requests for the agent's conditions.
                     |scope| diagnose::conditions(reader.clone(), scope),
+                    // Commands for this host.
                     |command, responder| {
                         host_requests::reply(reader.clone(), upgrades.clone(), command, responder)
                     },

@@ -35,7 +35,7 @@ pub(super) async fn run(
     quorum: &Quorum,
     signals: &mut Signals,
 ) -> anyhow::Result<()> {
-    let Source { name, mut config, ports, mut changes } = source;
+    let Source { name: config_path, mut config, ports, mut changes } = source;
     let _lock = InstanceLock::acquire(&run_dir(), &config.instance)?;
     let socket = AgentSocket::bind(&run_dir(), &config.instance).await?;
     // Without a handler, asking for a state dump would end the process.
@@ -51,11 +51,12 @@ pub(super) async fn run(
 
     let (query_sender, mut queries) = mpsc::channel(1);
     let mut http = HttpServer::new(query_sender, heartbeat.subscribe(), STALL_TIMEOUT);
-    let mut config_status = ConfigStatus { path: name, refused: None };
+    let mut config_status = ConfigStatus { path: config_path, refused: None };
     let no_bind_errors = Vec::new();
     let current_status =
         watch::Sender::new(status::of_witness(&config, &config_status, &member, no_bind_errors));
 
+    // Admin commands ("orders") go to the quorum through this client.
     let admin_client = member.orders();
     let serve = serve_socket(&socket, &current_status, &heartbeat, &admin_client);
     tokio::pin!(serve);
@@ -70,6 +71,7 @@ pub(super) async fn run(
             _ = signals.end() => break,
             () = &mut serve => break,
             _ = tick.tick() => member.tick(&config, &ports).await,
+            // The Raft node has a new status. It ignores the argument.
             () = member.changed(LoopIteration::since(Instant::now())) => {}
             Some(change) = changes.recv() => {
                 let result = reload(change, &mut config, &mut member);
@@ -89,6 +91,7 @@ pub(super) async fn run(
         ));
     }
 
+    // `stop` is a method of the boxed `Election` trait object.
     Box::new(member).stop().await;
     Ok(())
 }
@@ -133,11 +136,12 @@ fn reply(
     let answer = match request {
         Request::Status => Answer::Status(Box::new(status.clone())),
         Request::Service(_) => Answer::Refused("a witness has no Services".to_owned()),
+        // The liveness probe asks for how long the main loop has been silent.
         Request::Silence => Answer::Silence(heartbeat.elapsed()),
         Request::Diagnose => {
             Answer::Findings(conditions(status).into_iter().map(Into::into).collect())
         }
-        Request::Order(order) => return requests::submit_to_quorum(admin_client, order),
+        Request::Order(command) => return requests::submit_to_quorum(admin_client, command),
     };
     Reply::Now(answer)
 }

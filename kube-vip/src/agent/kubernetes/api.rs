@@ -97,12 +97,14 @@ fn group_outage(group: &AgentGroup) -> OutageStatus {
         Rule::Alone => (OutageRule::Alone, None),
         // The agents hear each other on the addresses' link, and take over from an owner that is silent there.
         Rule::Link => {
-            let reason = report.unprobed.map(|node| {
+            let node_without_ping = report.unprobed;
+            let reason = node_without_ping.map(|node| {
                 format!("{node} does not answer pings; allow ICMP echo between the nodes")
             });
             (OutageRule::Link, reason)
         }
-        // No agent has been heard on that link, so the fallback is the majority rule below.
+        // No agent has been heard on that link, so the majority rule applies. The advice is left out if this host has a
+        // dead link, which may itself explain the silence.
         Rule::UnverifiedLink if !report.has_dead_link => {
             let reason = "no other agent's frames arrive on the addresses' link; if other nodes \
                           are on it, disable port isolation between the nodes, and allow \
@@ -111,7 +113,8 @@ fn group_outage(group: &AgentGroup) -> OutageStatus {
         }
         // Ownership ends when the Lease expires.
         Rule::Strict(reason) => (OutageRule::Strict, Some(reason)),
-        // An owner keeps its addresses while it hears a majority of the agents.
+        // `Majority`, or `UnverifiedLink` with a dead link: an owner keeps its addresses while it hears a majority of
+        // the agents.
         _ => (OutageRule::Majority, None),
     };
 

@@ -25,12 +25,13 @@ pub(super) async fn candidacy(
         (ElectionStore::Etcd { settings, .. }, _) => settings.election.clone(),
     };
 
-    // The main election runs even without VIPs, unless it is only for Services that each have a Lease of their own.
+    // Campaign even without VIPs if the main Lease serves the control plane or is shared by the Services. With
+    // `elect_each`, each Service has a Lease of its own instead.
     let has_shared_lease = manager.services.as_ref().is_some_and(|services| !services.elect_each);
-    let always_campaigns = manager.control_plane.is_some() || has_shared_lease;
+    let campaigns_without_vips = manager.control_plane.is_some() || has_shared_lease;
     Ok(Some(Candidacy {
         by: store,
-        always: always_campaigns,
+        always: campaigns_without_vips,
         seed,
         services: None,
         registry: None,
@@ -79,14 +80,15 @@ async fn election_store(
 /// Creates the API client for a Lease election. If there are no credentials yet, returns a placeholder client that
 /// fails every request.
 pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Result<Client> {
+    // Load the kubeconfig or the service account. This sends no API request.
     let loaded_config = server.look().await;
     let config = match loaded_config {
         Ok(config) => config,
         // There is neither a kubeconfig nor a service account. kubeadm may write the kubeconfig later, and the election
         // looks for it again.
         Err(no_credentials @ ConnectError::NoWay(_)) => {
-            let placeholder = server.nobody(&no_credentials);
-            return Ok(placeholder);
+            let failing_client = server.nobody(&no_credentials);
+            return Ok(failing_client);
         }
         Err(error) => return Err(error.into()),
     };
@@ -133,8 +135,9 @@ pub(super) fn settings(
         name: manager.node.clone(),
         annotations: lease.annotations.clone(),
         timing: timing.checked()?,
-        // Set later, once the data plane is known.
+        // Whether the kernel enforces the deadline. This is set once the data plane is known.
         fenced: false,
+        // This is a single Lease: it has no shared watch (`many`), shard count (`number`) or owning Service.
         many: None,
         number: None,
         service: None,

@@ -49,7 +49,8 @@ pub(crate) struct Cluster {
 /// Connects the agent to its Kubernetes cluster, and returns what it needs to start.
 ///
 /// This prepares the Lease election, starts the API watches from which the configuration is derived, and starts the
-/// tasks that write to the API: the address allocator and the status reporter.
+/// tasks that write to the API: the address allocator and the status reporter. `manager` and `options` are the agent's
+/// settings, and `server` gives access to the API server.
 ///
 /// # Errors
 /// The API client configuration is invalid, or the settings do not fit this host.
@@ -60,9 +61,11 @@ pub(crate) async fn join(
 ) -> anyhow::Result<Setup> {
     api_server::use_credentials(&server);
     let mut candidacy = candidacy(&manager, &server).await?;
-    warn_of_unused_check(&manager);
+    warn_of_unused_health_check(&manager);
 
     let service_leases = services_leases(&manager)?;
+
+    // Start the watches. Through `publisher`, the optional features pass what they learn to the configuration source.
     let publisher = Publisher::default();
     let (source, watches, pool_watches) = kubernetes::follow_with_features(
         manager.clone(),
@@ -73,18 +76,19 @@ pub(crate) async fn join(
     )
     .await?;
 
-    let mut main_lease = None;
+    let mut main_lease_name = None;
     if let Some(candidacy) = &mut candidacy {
         add_service_elections(candidacy, &manager, &options, service_leases, &watches)?;
-        main_lease = annotate_main_lease(candidacy, &manager, &source.config);
+        main_lease_name = annotate_main_lease(candidacy, &manager, &source.config);
     }
 
-    let discovers_peers = main_lease.is_some() || source.config.election.vrrp().is_some();
+    // With a Lease or VRRP, agents find each other through their Nodes. A Raft quorum knows its members.
+    let discovers_peers = main_lease_name.is_some() || source.config.election.vrrp().is_some();
     let discovery = if discovers_peers { discovery(&manager, &server, &watches) } else { None };
     let pools_for_features = pool_inputs(&watches, &pool_watches);
 
     // After a restart, the watches may begin with state restored from disk. Tasks that write to the API get only what
-    // the API server has confirmed.
+    // the API server has confirmed. `Cluster::nodes` must also work during an API outage, so it is not restricted.
     let confirmed_nodes = watches.nodes.clone().map(|nodes| server.saved().confirmed(nodes));
     let confirmed_services = watches.services.map(|services| server.saved().confirmed(services));
     let allocator_inputs = pools::Inputs {
@@ -100,7 +104,7 @@ pub(crate) async fn join(
     let cluster = Cluster {
         manager,
         options,
-        lease: main_lease,
+        lease: main_lease_name,
         reporter,
         server: server.clone(),
         publisher,
@@ -138,11 +142,13 @@ fn annotate_main_lease(
     Some(settings.lease.to_string())
 }
 
-/// Warns if the control plane's health check is configured, but has no effect because the API servers are balanced.
-fn warn_of_unused_check(manager: &Manager) {
+/// Warns if the control plane's health check is configured, but has no effect because the API servers are balanced and
+/// the VIP has an elected owner.
+fn warn_of_unused_health_check(manager: &Manager) {
     let Some(plane) = &manager.control_plane else { return };
 
-    if plane.health.is_some() && plane.balancer.is_some() && plane.elected {
+    let uses_leader_election = plane.elected;
+    if plane.health.is_some() && plane.balancer.is_some() && uses_leader_election {
         warn!(
             "control_plane_health_check_address: has no effect with lb_enable, which already \
              excludes unresponsive API servers"
@@ -188,15 +194,20 @@ fn control_plane_annotation(manager: &Manager, config: &Config) -> Option<(Strin
 
 /// The settings with which agents find each other through annotations on their Nodes. `None` if Nodes are not watched.
 fn discovery(manager: &Manager, server: &Access, watches: &Watches) -> Option<Discovery> {
+    // A Service agent may share its Node with a control-plane agent, so each kind has its own annotation.
+    let annotation_key = if manager.services.is_some() { SERVICES_PEER } else { PEER };
+    // Only Services can be spread over several Leases (`svc_leases`).
+    let lease_count = manager.services.as_ref().map_or(1, |services| services.leases);
+
     Some(Discovery {
         nodes: watches.nodes.clone()?,
         server: server.clone(),
         node: manager.node.clone(),
-        key: if manager.services.is_some() { SERVICES_PEER } else { PEER },
+        key: annotation_key,
         port: manager.peer_port,
         addresses: watches.link_address_updates.clone(),
         vips: manager.control_plane.as_ref().map(|plane| plane.vips.clone()).unwrap_or_default(),
-        leases: manager.services.as_ref().map_or(1, |services| services.leases),
+        leases: lease_count,
     })
 }
 

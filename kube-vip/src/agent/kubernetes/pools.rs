@@ -24,8 +24,8 @@ pub(super) struct Inputs {
     pub(super) watches: PoolWatches,
 }
 
-/// Starts the allocator, which gives Services their addresses from the pools on whichever node wins its own Lease.
-/// Returns `None` if pools are disabled.
+/// Starts the allocator, which gives Services their addresses from the pools. It is active only on the node that holds
+/// the allocator's Lease. Returns `None` if pools are disabled.
 pub(super) async fn start_allocator(
     manager: &Manager,
     server: &Access,
@@ -52,8 +52,8 @@ pub(super) async fn start_allocator(
         clock: || Duration::from_nanos(boot_time()),
     };
 
-    // The scope lets the allocator run beside other load balancers: it tells which Services are theirs, and which Lease
-    // to campaign for.
+    // Other load balancers may run in the cluster. The scope selects the Services to allocate for. It also overrides
+    // the Lease name of `election`, in case another balancer's allocator needs that Lease.
     let lease = watch_lease_name(
         server.installation().clone(),
         watched_services.clone(),
@@ -77,8 +77,8 @@ fn election_settings(
     // The node's name alone is not unique, because a node may run two instances of kube-vip.
     election.name = format!("{}_{}", manager.node, manager.instance);
 
-    // A `fenced` leader need not step down before its term ends. That is safe here, because the allocator sends no
-    // write that could arrive after the term.
+    // A leader normally steps down early, at the renew deadline; `fenced` lets it use its whole term. The allocator
+    // needs no kernel fence for that, because it sends no write that could arrive after the term.
     election.fenced = true;
     Ok(election)
 }

@@ -59,12 +59,13 @@ async fn scope_digest(manager: &Manager) -> String {
     let services = manager.services.as_ref();
     let leases = [plane.map(|plane| &plane.lease), services.map(|services| &services.lease)];
     let lease_namespaces =
-        leases.map(|lease| lease.map(|lease| (&lease.namespace, &lease.fallback_namespace)));
+        leases.map(|optional| optional.map(|lease| (&lease.namespace, &lease.fallback_namespace)));
     let service_namespace = services.map(|services| [&services.namespace]);
     let balances_control_plane = plane.map(|plane| plane.balancer.is_some());
     let announces_routes = manager.mode.is_routed() || manager.bgp.is_some();
     let bgp_secret = manager.bgp.as_ref().map(|bgp| &bgp.secret);
 
+    // The exact form of the hashed text matters: any change keeps an upgraded agent from restoring the saved state.
     let settings = serde_json::json!([
         cluster,
         manager.node,
@@ -77,6 +78,7 @@ async fn scope_digest(manager: &Manager) -> String {
         manager.wireguard_namespace,
     ]);
 
+    // MetalLB's namespace is appended as plain text, so that it leaves the hash unchanged if it is unset.
     let metallb = services.and_then(|services| services.metallb.as_deref()).unwrap_or_default();
     hex::encode(Sha256::digest(format!("{settings}{metallb}")))
 }

@@ -40,9 +40,9 @@ impl PeersAhead {
     /// Updates the set of peers that are ahead of this host, meaning that they know of Pods which it has missed.
     /// Returns whether that set has changed.
     ///
-    /// `mismatches` has the peers whose digest of their own endpoints differs from this host's digest of them. Such a
-    /// peer is ahead once the same mismatch has lasted for `lag`, until the digests match. It then counts as recently
-    /// ahead for [`HOLD_TIME`].
+    /// Each peer reports a digest of the endpoints on its node, and this host computes one too. `mismatches` has the
+    /// peers for which the two differ. Such a peer is ahead once the same mismatch has lasted for `lag`, until the
+    /// digests match. It then stays in the set for [`HOLD_TIME`].
     pub(super) fn update(
         &mut self,
         mismatches: BTreeMap<String, Mismatch>,
@@ -51,7 +51,8 @@ impl PeersAhead {
     ) -> bool {
         let before = self.peers();
 
-        // Forget what has expired, and the peers whose digests match again.
+        // The keys of `ahead_until` are the whole set. `still_ahead` and `unreported` (peers whose reports of UDP
+        // sessions this host has missed) last only as long as the mismatch.
         self.ahead_until.retain(|_, deadline| now < *deadline);
         self.still_ahead.retain(|peer| mismatches.contains_key(peer));
         self.unreported.retain(|peer| mismatches.contains_key(peer));
@@ -63,7 +64,7 @@ impl PeersAhead {
                 _ => now,
             };
 
-            if now >= since + lag && self.has_room_for(&peer) {
+            if now >= since + lag && self.fits_in_fallback_list(&peer) {
                 self.still_ahead.insert(peer.clone());
             }
             if self.still_ahead.contains(&peer) {
@@ -76,7 +77,7 @@ impl PeersAhead {
 
     /// Whether `peer` may count as ahead. Such peers are added to each hash slot's list of fallback hosts, which has
     /// only [`DEPTH`] entries.
-    fn has_room_for(&self, peer: &str) -> bool {
+    fn fits_in_fallback_list(&self, peer: &str) -> bool {
         self.ahead_until.len() < DEPTH || self.ahead_until.contains_key(peer)
     }
 

@@ -41,7 +41,8 @@ pub(super) struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    /// Collects the observations of `peer`, and decides whether it is down.
+    /// Collects the observations of `peer`, and decides whether it is down. That is normally a short-lived verdict from
+    /// ping, which lasts until the slower probes and the neighbour table have had time to notice the failure.
     ///
     /// A peer that `was_down` stays down while both its agent and the API server are unreachable, even if its kernel
     /// answers again. It may have rebooted and lost its Pods, and nothing could report that.
@@ -52,7 +53,8 @@ impl<'a> Evidence<'a> {
         now: Instant,
     ) -> Self {
         let mut evidence = Self { peer, is_down: false, observations };
-        let stays_down = was_down && (observations.is_absent_in_api_outage)(&peer.id);
+        let are_agent_and_api_absent = observations.is_absent_in_api_outage;
+        let stays_down = was_down && are_agent_and_api_absent(&peer.id);
         evidence.is_down = stays_down || evidence.has_just_failed(now);
         evidence
     }

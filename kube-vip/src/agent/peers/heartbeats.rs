@@ -26,10 +26,11 @@ pub(in crate::agent) fn update_heartbeat_targets(view: &View, sources: &Sources)
 
 /// One address of each node that this host may forward connections to.
 fn targets(view: &View) -> BTreeSet<IpAddr> {
-    // With eBPF, every host has load balancing tables, which must agree with the owner's. With the nftables fallback,
-    // only a host that clients send to forwards anything.
-    let uses_ebpf = view.forwards.is_none();
-    let may_forward = uses_ebpf || plan::is_entry(view);
+    // With eBPF, every host has load balancing tables, which must agree with the owner's. With nftables, only an
+    // "entry" host forwards anything, which is one that clients send to. `view.forwards` is set only with the nftables
+    // data plane.
+    let uses_nftables = view.forwards.is_some();
+    let may_forward = !uses_nftables || plan::is_entry(view);
     if !may_forward {
         return BTreeSet::new();
     }

@@ -33,20 +33,21 @@ impl Hosts {
         Self { inherited: Some((down, expires_at)), ..Self::default() }
     }
 
-    /// What the next agent must [inherit](Self::inherit).
-    pub(super) fn to_hand_over(&self) -> BTreeSet<IpAddr> {
+    /// The addresses of the peers that are down, which the next agent must [inherit](Self::inherit).
+    pub(super) fn dead_addresses(&self) -> BTreeSet<IpAddr> {
         let inherited = self.inherited.iter().flat_map(|(addresses, _)| addresses);
         self.down.iter().chain(inherited).copied().collect()
     }
 
-    /// Advances each peer's liveness from the observations, and logs the peers that have just stopped answering.
-    /// Returns whether anything has changed, so that a new plan is needed.
+    /// Advances each peer's liveness from the observations. Returns whether anything has changed, so that a new plan is
+    /// needed.
     pub(super) fn update(&mut self, observations: &Observations<'_>, now: Instant) -> bool {
         // What the previous agent on this host knew of the peers counts only for a while.
         if self.inherited.as_ref().is_some_and(|(_, expires_at)| *expires_at <= now) {
             self.inherited = None;
         }
 
+        // `states` tracks whole outages. `down` is only the early verdict from ping.
         let mut states = BTreeMap::new();
         let mut down = BTreeSet::new();
         for peer in &observations.config.remote_peers {
@@ -63,6 +64,8 @@ impl Hosts {
             }
         }
 
+        // If all peers were silent and one is back, this host was probably the one cut off. The timeouts after which it
+        // gives up the other peers then start again.
         self.restart_timers_after_isolation(&mut states, observations.config, now);
 
         let has_changed = states != self.states || down != self.down;
@@ -88,9 +91,11 @@ impl Hosts {
         evidence
     }
 
-    /// Handles the first peer that answers again after all had been silent, which suggests that this host was the one
-    /// cut off. Restarts the outage timers of the peers that fell silent together with it and are still silent in
-    /// `new_states`, because the other hosts may still keep their connections.
+    /// Restarts outage timers when the first peer answers again after all had been silent. `self` has the old states,
+    /// and `new_states` the new ones.
+    ///
+    /// This host was probably the one cut off, so the peers that fell silent at the same time may be healthy. Their
+    /// connections must not be reset yet.
     fn restart_timers_after_isolation(
         &self,
         new_states: &mut BTreeMap<String, Liveness>,
@@ -98,7 +103,8 @@ impl Hosts {
         now: Instant,
     ) {
         let Some(ended_outage) = self.find_ended_outage(new_states) else { return };
-        if !self.has_only_silent_peers(config) {
+        let were_all_silent = self.has_only_silent_peers(config);
+        if !were_all_silent {
             return;
         }
 
@@ -164,12 +170,13 @@ impl Hosts {
         view.set_silent_hosts(hosts);
     }
 
-    /// Marks the probes of the peers that run without kube-vip's eBPF programs as [`Probe::Left`], as if their agents
-    /// had announced a shutdown.
+    /// Marks the probes of the peers whose hosts run on without kube-vip ([`Liveness::Left`]) as [`Probe::Left`], as if
+    /// their agents had announced a shutdown.
     ///
-    /// The data plane passes TCP segments of unknown connections on to peers that may know them. Such a peer must be
-    /// skipped, because its service proxy would answer them with a reset.
+    /// The eBPF programs then pass them no TCP segments of unknown connections, which their service proxy would answer
+    /// with a reset.
     pub(super) fn mark_left(&self, view: &mut View) {
+        // `view.forwards` is set only with the nftables data plane.
         let uses_ebpf = view.forwards.is_none();
         if !view.has_service_proxy || !uses_ebpf {
             return;
@@ -178,7 +185,8 @@ impl Hosts {
         let mut addresses = Vec::new();
         for peer in view.config.probed_peers() {
             let has_left = self.states.get(&peer.id) == Some(&Liveness::Left);
-            // While this agent shuts down, its view keeps older probe results, so these must show the silence too.
+            // The view must show the peer as silent too, because it keeps older probe results while this agent shuts
+            // down.
             if has_left && ignores_probes(&view.probes, peer) {
                 addresses.extend_from_slice(&peer.addresses);
             }

@@ -19,7 +19,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(3);
 pub(super) struct Isolation {
     is_ongoing: bool,
     /// The start and end of the last period in which no peer answered.
-    period: Option<(Instant, Instant)>,
+    last_isolation: Option<(Instant, Instant)>,
     stopped_peers: BTreeSet<String>,
 }
 
@@ -28,7 +28,7 @@ impl Isolation {
     /// until its agent runs again. Returns whether the set has changed.
     pub(super) fn update(&mut self, view: &View, probes: &Probes, now: Instant) -> bool {
         self.update_period(view, now);
-        let Some((cut_off_from, cut_off_until)) = self.period else { return false };
+        let Some((cut_off_from, cut_off_until)) = self.last_isolation else { return false };
 
         let mut stopped_peers = BTreeSet::new();
         for peer in view.config.probed_peers() {
@@ -38,8 +38,9 @@ impl Isolation {
                 Some(answer) if answer.is_agent_running() => false,
                 // The peer's eBPF programs answer without their agent, and say when it last ran.
                 Some(answer) => {
-                    let stopped_during_isolation = answer.has_agent_run_since(cut_off_from)
-                        && answer.agent_may_have_missed(cut_off_until);
+                    let may_have_stopped_before_end = answer.agent_may_have_missed(cut_off_until);
+                    let stopped_during_isolation =
+                        answer.has_agent_run_since(cut_off_from) && may_have_stopped_before_end;
                     was_stopped || stopped_during_isolation
                 }
             };
@@ -61,17 +62,17 @@ impl Isolation {
             && view.config.probed_peers().all(|peer| silent_hosts.contains_key(&peer.id));
 
         if self.is_ongoing {
-            self.period = self.period.map(|(start, _)| (start, now));
+            self.last_isolation = self.last_isolation.map(|(start, _)| (start, now));
         } else if is_cut_off {
             let start = now.checked_sub(DETECTION_TIME).unwrap_or(now);
-            self.period = Some((start, now));
+            self.last_isolation = Some((start, now));
         }
         self.is_ongoing = is_cut_off;
     }
 
     /// Whether this host is cut off, or has only just returned.
     pub(super) fn is_recent(&self, now: Instant) -> bool {
-        self.is_ongoing || self.period.is_some_and(|(_, end)| now < end + RECOVERY_TIME)
+        self.is_ongoing || self.last_isolation.is_some_and(|(_, end)| now < end + RECOVERY_TIME)
     }
 
     /// The peers whose agents stopped while this host was cut off, and have not returned.

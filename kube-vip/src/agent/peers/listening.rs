@@ -12,7 +12,7 @@ use crate::view::View;
 pub(super) enum Listening {
     #[default]
     New,
-    Until(Instant),
+    AwaitingAnswersUntil(Instant),
     /// A peer was silent at the start, so its connections were never reported here.
     AwaitingReportsUntil(Instant),
     Done,
@@ -22,13 +22,13 @@ impl Listening {
     /// Advances a new agent's startup phase, and returns whether a peer may have connections that this host has not
     /// been told of.
     ///
-    /// Peers report their connections to a new agent, but a silent peer cannot. The agent first listens for
-    /// [`LISTENING_TIME`]. If a peer is still silent then, it waits until [`RESET_AFTER`] after its start, when that
-    /// peer's connections would be reset anyway.
+    /// Peers report their connections to a new agent, but a silent peer cannot. The agent first gives all peers
+    /// [`LISTENING_TIME`] to answer a probe or a ping. If a peer is still silent then, it waits until [`RESET_AFTER`]
+    /// after its start, when that peer's connections would be reset anyway.
     pub(super) fn update(&mut self, view: &View, pings: &Pings, now: Instant) -> bool {
         match *self {
-            Self::New => *self = Self::Until(now + LISTENING_TIME),
-            Self::Until(deadline) if deadline <= now => {
+            Self::New => *self = Self::AwaitingAnswersUntil(now + LISTENING_TIME),
+            Self::AwaitingAnswersUntil(deadline) if deadline <= now => {
                 if has_silent_peer(view, pings) {
                     let agent_started_at = deadline - LISTENING_TIME;
                     *self = Self::AwaitingReportsUntil(agent_started_at + RESET_AFTER);
@@ -41,7 +41,7 @@ impl Listening {
         }
 
         match self {
-            Self::New | Self::Until(_) => has_silent_peer(view, pings),
+            Self::New | Self::AwaitingAnswersUntil(_) => has_silent_peer(view, pings),
             Self::AwaitingReportsUntil(_) => true,
             Self::Done => false,
         }
@@ -49,7 +49,7 @@ impl Listening {
 
     pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
         match self {
-            Self::Until(time) | Self::AwaitingReportsUntil(time) => {
+            Self::AwaitingAnswersUntil(time) | Self::AwaitingReportsUntil(time) => {
                 Some(time.saturating_duration_since(now))
             }
             Self::New | Self::Done => None,
@@ -59,9 +59,11 @@ impl Listening {
 
 /// Whether this host balances Services with eBPF, and some peer answers neither probes nor ping.
 fn has_silent_peer(view: &View, pings: &Pings) -> bool {
-    // A silent peer makes this host drop unknown segments instead of resetting them. That is only done for Services: on
-    // a host that balances just the API servers, it would delay the clients of a dead one.
+    // `view.forwards` is set only with the nftables data plane.
     let uses_ebpf = view.forwards.is_none();
+
+    // A silent peer makes this host drop unknown segments instead of resetting them. That is only done for Services,
+    // because the clients of a dead API server need the reset to reconnect quickly.
     let balances_services = !view.ports.is_empty() && uses_ebpf;
     if !balances_services {
         return false;

@@ -31,18 +31,19 @@ pub(super) enum Liveness {
 
 impl Liveness {
     /// Returns the peer's next state, given the latest evidence. An outage begins when the peer becomes unreachable,
-    /// and lasts until its data plane, if it had one, answers again.
+    /// and lasts until its data plane, if it had one, answers again. `Left` means that its host runs on without
+    /// kube-vip.
     pub(super) fn advance(self, evidence: &Evidence<'_>, now: Instant) -> Self {
-        let in_outage = match self {
+        let outage_state = match self {
             Self::Live | Self::Left if evidence.has_become_unreachable() => {
                 Self::Silent(Outage::begin(evidence, now))
             }
             Self::Live | Self::Left => return Self::live_or_left(evidence),
-            in_outage => in_outage,
+            silent_or_returning => silent_or_returning,
         };
 
-        let mut next = in_outage.silent_or_returning(evidence, now);
-        next.update_verdict(evidence, now);
+        let mut next = outage_state.silent_or_returning(evidence, now);
+        next.decide_connection_reset(evidence, now);
 
         if next.outage().is_some_and(|outage| outage.has_ended(evidence)) {
             return Self::live_or_left(evidence);
@@ -50,8 +51,11 @@ impl Liveness {
         next
     }
 
-    /// Moves a peer in an outage between two states: it is `Returning` while it answers at all, and `Silent` while it
-    /// does not. Only a peer that had a data plane can be `Returning`, since that state waits for a probe's answer.
+    /// Moves a peer in an outage between `Silent` and `Returning`.
+    ///
+    /// A peer is `Returning` once it shows any sign of life, such as an answer to ARP. Its eBPF data plane must then
+    /// answer a probe by a deadline, to show that it has not rebooted. A peer that had no data plane cannot do that,
+    /// and so skips this state.
     fn silent_or_returning(self, evidence: &Evidence<'_>, now: Instant) -> Self {
         match self {
             Self::Silent(outage)
@@ -68,12 +72,12 @@ impl Liveness {
     }
 
     /// If the peer is in an outage, decides whether it keeps its connections.
-    fn update_verdict(&mut self, evidence: &Evidence<'_>, now: Instant) {
+    fn decide_connection_reset(&mut self, evidence: &Evidence<'_>, now: Instant) {
         match self {
             Self::Live | Self::Left => {}
-            Self::Silent(outage) => outage.update_verdict(evidence, None, now),
+            Self::Silent(outage) => outage.decide_connection_reset(evidence, None, now),
             Self::Returning(outage, probe_deadline) => {
-                outage.update_verdict(evidence, Some(*probe_deadline), now);
+                outage.decide_connection_reset(evidence, Some(*probe_deadline), now);
             }
         }
     }

@@ -92,26 +92,30 @@ impl PeerVerdicts {
         let probes = sources.probes.borrow();
         let now = Instant::now().into_std();
 
-        let has_behind_changed = self.peers_behind.update(view, &probes, &reported, now);
+        let have_lagging_peers_changed = self.peers_behind.update(view, &probes, &reported, now);
 
         // A differing digest is normally tolerated for a moment, and longer in a large cluster, whose peers are probed
         // less often. A host that was cut off cannot wait: within seconds it starts to reset the connections that it
         // does not know, so it must learn at once which peers may have them.
         let tolerated_lag =
             if view.cut_off { Duration::ZERO } else { ahead::LAG * sources.pace().usual_factor() };
-        let mismatches = self.peers_behind.mismatches(view, &probes, &reported);
-        let mut has_ahead_changed = self.peers_ahead.update(mismatches, tolerated_lag, now);
 
-        // While it was cut off, this host has also missed the peers' reports of their UDP sessions.
+        // `peers_behind` keeps this host's digests, so it also knows the reported ones that match none of them.
+        let mismatches = self.peers_behind.mismatches(view, &probes, &reported);
+        let mut have_leading_peers_changed =
+            self.peers_ahead.update(mismatches, tolerated_lag, now);
+
+        // While it was cut off, this host has also missed the peers' reports of their UDP sessions. Note that for each
+        // peer with a mismatch.
         if view.cut_off || self.isolation.is_recent(now) {
-            has_ahead_changed |= self.peers_ahead.mark_unreported();
+            have_leading_peers_changed |= self.peers_ahead.mark_unreported();
         }
 
-        has_ahead_changed || has_behind_changed
+        have_leading_peers_changed || have_lagging_peers_changed
     }
 
-    /// Updates the liveness of all peers, has those that are back probed at once, and saves the dead ones for the next
-    /// agent. Returns whether anything has changed that the plan depends on.
+    /// Updates the liveness of all peers. Requests an immediate probe of those that are back, and saves the dead ones
+    /// for the next agent. Returns whether anything has changed that the plan depends on.
     pub(super) fn update_liveness(
         &mut self,
         state: &State,
@@ -143,15 +147,19 @@ impl PeerVerdicts {
         let mut has_changed = self.hosts.update(&observations, now);
 
         sources.probe_returned(self.hosts.returned());
+
+        // The next agent needs the dead hosts during an API outage, which only agents with direct messages (a `group`)
+        // can detect.
         if group.is_some() {
             self.save_dead_hosts();
         }
 
-        // A silent peer may come back without its agent, and so with outdated tables. The Service ports that have
-        // changed meanwhile must be known before the plan sends it connections again.
+        // A silent peer may come back without its agent, and so with outdated tables. `peers_behind` must know which
+        // Service ports have changed meanwhile, before the plan sends that peer connections again.
         if !state.view.silent_hosts().is_empty() {
-            let digests = sources.detector.digests.peers.borrow().clone();
-            has_changed |= self.peers_behind.update(&state.view, &probes, &digests, now.into_std());
+            let endpoint_digests = sources.detector.digests.peers.borrow().clone();
+            has_changed |=
+                self.peers_behind.update(&state.view, &probes, &endpoint_digests, now.into_std());
         }
         has_changed
     }
@@ -159,7 +167,7 @@ impl PeerVerdicts {
     /// Saves the addresses of the dead hosts if they have changed, so that a restarted agent avoids them from the
     /// start.
     fn save_dead_hosts(&mut self) {
-        let addresses = self.hosts.to_hand_over();
+        let addresses = self.hosts.dead_addresses();
         if addresses == self.saved {
             return;
         }
@@ -182,15 +190,17 @@ impl PeerVerdicts {
         view.set_dead_links(sources.dead_links.borrow_and_update().clone());
         self.hosts.add_outages(view);
 
-        // While a peer's agent is away or restarting, even the first plan with a changed port must avoid that peer. So
-        // the endpoints are compared now, and not only at the next tick.
-        if self.needs_full_plan_for_each_change() {
+        // A peer whose agent is away or restarting lacks the changed ports, and would reset their connections. So this
+        // very plan must avoid it, and the endpoints are compared without waiting for the next tick.
+        let is_some_agent_away = self.needs_full_plan_for_each_change();
+        if is_some_agent_away {
             self.peers_behind.record_changes(&view.ports, Instant::now().into_std());
             self.compare_endpoints(view, sources);
         }
         self.peers_behind.add_to(view);
 
-        // A peer whose agent stopped while this host was cut off may have newer endpoints too, but cannot say so.
+        // A peer whose agent stopped while this host was cut off may have newer endpoints too. It cannot say so, which
+        // makes its lead over this host unknown.
         self.update_isolation(view, sources);
         let mut peers_ahead = self.peers_ahead.peers();
         for peer in self.isolation.stopped_peers() {
@@ -207,7 +217,7 @@ impl PeerVerdicts {
     /// Sets `view.cut_off` if peers may have connections that this host has not been told of. The data plane then drops
     /// the segments of unknown connections instead of resetting them.
     ///
-    /// In Kubernetes, also marks the peers that run without kube-vip.
+    /// In Kubernetes, also marks the peers that run without kube-vip as having left.
     pub(super) fn mark_unknown_connections(
         &mut self,
         view: &mut View,
@@ -220,9 +230,11 @@ impl PeerVerdicts {
         }
 
         // A new agent lacks the connection reports of any peer that has been silent since its start.
-        view.cut_off |= self.listening.update(view, &sources.liveness.borrow(), Instant::now());
+        let may_lack_reports =
+            self.listening.update(view, &sources.liveness.borrow(), Instant::now());
+        view.cut_off |= may_lack_reports;
 
-        // Only after that startup phase does it conclude that an unheard agent is gone.
+        // Peers are marked as having left only after that startup phase.
         if self.listening == Listening::Done {
             self.hosts.mark_left(view);
         }

@@ -38,11 +38,12 @@ pub(super) struct Outage {
 impl Outage {
     /// Starts timing the outage of a peer that has just become unreachable.
     pub(super) fn begin(evidence: &Evidence<'_>, now: Instant) -> Self {
-        // Heartbeats (`is_down`) notice a failure almost at once. Otherwise the kernel's neighbour table has noticed
-        // it, so the peer has been silent for at least that table's timeout.
+        // `is_down` means that a missed ping has revealed the failure, which happens almost at once. Otherwise the
+        // kernel's neighbour table has noticed it, so the peer has been silent for at least that table's timeout.
         let silent_since = if evidence.is_down { now } else { now - NEIGHBOUR_TIMEOUT };
 
         Self {
+            // The plan goes on using the peer's last known next hops and probe results.
             host: evidence.last_known_paths(),
             awaits_probe: false,
             noticed_at: now,
@@ -88,31 +89,33 @@ impl Outage {
         evidence.has_answered_since(self.noticed_at) || !self.host.had_data_plane()
     }
 
-    /// Decides from the length of the silence whether the host keeps its connections, and stores the result in
-    /// `self.host` for the plan.
+    /// Decides from the length of the peer's silence whether it keeps its connections. Stores the result for the plan
+    /// in `self.host`, which describes that peer.
     ///
-    /// `probe_deadline` is set for a host that answers again. It counts as rebooted unless its data plane answers a
-    /// probe by then.
-    pub(super) fn update_verdict(
+    /// `probe_deadline` is set once the peer shows a sign of life. It counts as rebooted unless its data plane answers
+    /// a probe by then.
+    pub(super) fn decide_connection_reset(
         &mut self,
         evidence: &Evidence<'_>,
         probe_deadline: Option<Instant>,
         now: Instant,
     ) {
         let silent_for = now - self.silent_since;
-        let answers_again = self.answers_again(evidence);
+        let shows_life = self.answers_again(evidence);
         let is_probe_pending = probe_deadline.is_some_and(|deadline| now < deadline);
 
-        // A returning host gets new connections only once all its addresses have answered, or the deadline has passed.
-        // An answer at any one address shows that it has not rebooted.
+        // A returning peer gets new connections only once all its addresses have answered a probe, or the deadline has
+        // passed.
         self.awaits_probe =
             is_probe_pending && evidence.has_address_unanswered_since(self.noticed_at);
+
+        // An answer to a probe at any one address shows that it has not rebooted.
         self.host.may_have_rebooted =
             probe_deadline.is_some() && !evidence.has_answered_since(self.noticed_at);
 
-        // If the host ran an API server, the clients of that server are reset sooner than those of Services.
+        // If the peer ran an API server, the clients of that server are reset sooner than those of Services.
         self.host.has_lost_api_server =
-            self.ran_api_server && !answers_again && silent_for >= RESET_API_SERVER_AFTER;
+            self.ran_api_server && !shows_life && silent_for >= RESET_API_SERVER_AFTER;
 
         // Without Services, the API server's clients are the only ones, so there is no reason to wait any longer.
         let has_lost_all_clients = self.host.has_lost_api_server && !evidence.has_services();
@@ -120,7 +123,7 @@ impl Outage {
 
         let silence = if self.host.may_have_rebooted && !is_probe_pending {
             Silence::Rebooted
-        } else if !answers_again && is_reset_due {
+        } else if !shows_life && is_reset_due {
             Silence::Dead
         } else if silent_for >= PROLONGED_AFTER {
             Silence::Prolonged

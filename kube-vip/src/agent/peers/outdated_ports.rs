@@ -90,10 +90,11 @@ impl PortChange {
 }
 
 impl StalePeers {
-    /// Finds, for each peer, the Service ports that are outdated there: its agent was not running when they changed, so
-    /// its data plane still has their old Pods. Returns whether the result has changed.
+    /// Finds, for each peer, the Service ports that are outdated there. Returns whether the result has changed.
     ///
-    /// `reported` has the hash that each peer's agent has last sent of the endpoints that it has applied.
+    /// A port is outdated on a peer whose agent has missed a change of its Pods or hosts, or has been gone for too long
+    /// to tell. It stays so until a restarted agent has caught up. `reported` has each peer's last hash of its applied
+    /// endpoints.
     pub(super) fn update(
         &mut self,
         view: &View,
@@ -110,8 +111,9 @@ impl StalePeers {
         self.add_long_absences(&mut outdated, view, probes, now);
         self.add_starting_agents(&mut outdated, view, probes, reported, now);
 
-        // Existing UDP sessions keep going to an outdated peer, unless all of their port's Pods there are new to it.
-        let lost_sessions = self.lost_sessions(&outdated, view, probes);
+        // Existing UDP sessions keep going to an outdated peer, unless it knows none of the port's current Pods on its
+        // node.
+        let lost_sessions = self.peers_with_unknown_udp_pods(&outdated, view, probes);
         let has_changed = outdated != self.outdated || lost_sessions != self.lost_sessions;
         self.outdated = outdated;
         self.lost_sessions = lost_sessions;
@@ -148,7 +150,8 @@ impl StalePeers {
             return;
         };
 
-        // For each node and port whose endpoints differ, whether the node has kept all its old endpoints.
+        // For each node and port whose endpoints differ, whether the change has only added to the node's existing
+        // endpoints.
         let mut changed = BTreeMap::new();
         for Change { key: port, old, new } in old_ports.changes(ports) {
             let before = old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
@@ -156,6 +159,7 @@ impl StalePeers {
             self.record_added_host(port, &before, &after, now);
 
             for endpoint in before.symmetric_difference(&after) {
+                // The digest is an XOR, so the same operation adds or removes an endpoint.
                 self.toggle_in_digest(endpoint);
                 changed
                     .entry((endpoint.node, *port))
@@ -163,8 +167,10 @@ impl StalePeers {
             }
         }
 
-        // Each change is stored with its node's final digest, so this needs a second pass.
+        // Store each change until its node's agent confirms it. This needs the node's final digest, and so a second
+        // pass.
         for ((node, port), has_only_added) in changed {
+            // Only UDP needs the Pods' addresses, to find the sessions whose Pods are gone.
             let old_pods = udp_pods(&old_ports, &port, &node);
             let pods = udp_pods(ports, &port, &node);
             self.add_unconfirmed_change(node, port, has_only_added, &old_pods, &pods, now);
@@ -232,7 +238,7 @@ impl StalePeers {
 
     /// Forgets the changes that the peers have confirmed, by reporting the hash ("digest") of their endpoints.
     ///
-    /// Also remembers each `reported` digest that this host has or has had itself, for [`Self::mismatches`].
+    /// If a `reported` digest matches this host's current or an earlier one, it is remembered for [`Self::mismatches`].
     fn forget_confirmed_changes(&mut self, view: &View, reported: &ReportedDigests) {
         self.last_shared_digests.retain(|node, _| view.config.remote_peer(node).is_some());
 
@@ -240,8 +246,10 @@ impl StalePeers {
             let Some(digest) = reported_digest(peer, reported) else { continue };
 
             let is_current_digest = self.digest(&peer.id) == Some(digest);
-            let is_digest_of_a_change = self.forget_changes_up_to(&peer.id, digest);
-            if is_current_digest || is_digest_of_a_change {
+
+            // A peer that reports the digest of some change has applied it and all earlier ones, so these are removed.
+            let has_confirmed_changes = self.forget_changes_up_to(&peer.id, digest);
+            if is_current_digest || has_confirmed_changes {
                 self.last_shared_digests.insert(peer.id.clone(), digest);
             }
         }
@@ -261,8 +269,10 @@ impl StalePeers {
         true
     }
 
-    /// The peers whose running agents report a digest of their endpoints that this host has never computed for them.
-    /// They may know of Pods that this host has missed.
+    /// Finds the peers that may know of Pods which this host has missed.
+    ///
+    /// Each agent reports a digest of the endpoints on its own node. A running agent is returned if its digest matches
+    /// none that this host has computed for that node.
     pub(super) fn mismatches(
         &self,
         view: &View,
@@ -276,10 +286,14 @@ impl StalePeers {
 
         for peer in view.config.probed_peers() {
             let Some(reported) = reported_digest(peer, reported_digests) else { continue };
+
+            // A node without endpoints has the digest zero.
             let known = self.digest(&peer.id).unwrap_or(0);
 
-            // A peer that still reports an earlier digest of this host's is merely behind.
+            // If the digest matches an earlier one that this host has computed, the peer is merely behind.
             let is_behind = self.last_shared_digests.get(&peer.id) == Some(&reported);
+
+            // A restarted agent counts only once it has applied its first plan.
             let is_running =
                 has_agent(peer, probes) && !self.unconfirmed_restarts.contains_key(&peer.id);
             if is_running && reported != known && !is_behind {
@@ -289,8 +303,10 @@ impl StalePeers {
         mismatches
     }
 
-    /// Forgets the unconfirmed changes of Service ports that no peer can have missed. Returns the ports with remaining
-    /// changes, for each peer whose eBPF programs answer that their agent is not running.
+    /// Returns the changed Service ports that each peer with a stopped agent has missed. Forgets the changes that no
+    /// peer can have missed.
+    ///
+    /// A peer's eBPF programs answer probes even without their agent, and say when it last ran.
     fn update_missed_changes(&mut self, view: &View, probes: &Probes) -> OutdatedPorts {
         let mut outdated = OutdatedPorts::new();
 
@@ -306,10 +322,11 @@ impl StalePeers {
                 continue;
             };
 
-            // An agent that still ran after a change has presumably applied it. But the time at which an agent stopped
-            // varies by a second between answers, so a peer that was found outdated keeps its changes until the agent
-            // is back.
-            let stays_outdated = !answer.is_agent_running() && self.outdated.contains_key(&peer.id);
+            // An agent that still ran after a change has presumably applied it. But the reported stop time varies by a
+            // second, so a peer could flap. One that was outdated in the last result therefore keeps its changes until
+            // its agent is back.
+            let was_outdated = self.outdated.contains_key(&peer.id);
+            let stays_outdated = !answer.is_agent_running() && was_outdated;
             if !stays_outdated {
                 changes.retain(|_, change| answer.agent_may_have_missed(change.at));
             }
@@ -328,7 +345,8 @@ impl StalePeers {
     /// Handles the peers that were unreachable for a while and have come back without their agent. Adds to `outdated`
     /// the ports that have gained another host since that agent stopped.
     ///
-    /// Such a peer would get connections that began on the new host meanwhile, and could not pass them on to it.
+    /// Such a peer does not know the new host. If it got a segment of a connection that began there, it could not pass
+    /// it on.
     fn add_ports_with_new_hosts(
         &mut self,
         outdated: &mut OutdatedPorts,
@@ -344,6 +362,8 @@ impl StalePeers {
         for (node, silent_at) in &self.last_silent_at {
             let Some(peer) = view.config.remote_peer(node) else { continue };
             let Some(answer) = last_answer(peer, probes) else { continue };
+
+            // `agent_may_have_missed(time)` means that the agent had probably stopped by `time`.
             let is_back_without_agent =
                 !answer.is_agent_running() && answer.agent_may_have_missed(*silent_at);
             if !is_back_without_agent {
@@ -351,7 +371,9 @@ impl StalePeers {
             }
 
             for (port, added_at) in &self.host_added_at {
-                if answer.agent_may_have_missed(*added_at) && has_other_host(view, port, node) {
+                if answer.agent_may_have_missed(*added_at)
+                    && has_pod_on_other_node(view, port, node)
+                {
                     outdated.entry(node.clone()).or_default().insert(*port);
                 }
             }
@@ -384,10 +406,10 @@ impl StalePeers {
         }
     }
 
-    /// Handles the outdated peers whose agent has restarted. Their ports stay in `outdated` until the agent reports the
-    /// same digest as this host has, or for at most [`START_TIME`].
+    /// Keeps the ports of a restarting peer in `outdated`, because its new agent shows as running before it has applied
+    /// its first plan.
     ///
-    /// The probes show a new agent as running before it has applied its first plan.
+    /// The ports stay until the agent reports the expected digest of its endpoints, or for at most [`START_TIME`].
     fn add_starting_agents(
         &mut self,
         outdated: &mut OutdatedPorts,
@@ -397,6 +419,8 @@ impl StalePeers {
         now: Instant,
     ) {
         let earlier_restarts = std::mem::take(&mut self.unconfirmed_restarts);
+
+        // `self.outdated` is the last result. A peer in it had no agent, so one that has an agent again has restarted.
         let previously_outdated = &self.outdated;
         for (node, ports) in previously_outdated {
             let Some(peer) = view.config.remote_peer(node) else { continue };
@@ -416,15 +440,18 @@ impl StalePeers {
         }
     }
 
-    /// For each UDP port, the outdated peers that know none of its current Pods there, because all of these were added
-    /// while their agent was gone. Such a peer would lead the port's sessions to Pods that no longer exist.
-    fn lost_sessions(
+    /// For each UDP port, finds the outdated peers that would send its sessions to Pods that no longer exist.
+    ///
+    /// That is so if all of the port's current Pods on the peer were added while its agent was gone.
+    fn peers_with_unknown_udp_pods(
         &self,
         outdated: &OutdatedPorts,
         view: &View,
         probes: &Probes,
     ) -> LostSessions {
         let mut lost = LostSessions::new();
+
+        // Only the changes that a peer's agent has not confirmed can be unknown to it.
         for (node, changes) in &self.unconfirmed_changes {
             let Some(peer) = view.config.remote_peer(node) else { continue };
             let Some(answer) = last_answer(peer, probes) else { continue };
@@ -461,7 +488,7 @@ fn reported_digest(peer: &Peer, reported: &ReportedDigests) -> Option<u64> {
     peer.addresses.iter().find_map(|address| reported.get(address).copied())
 }
 
-fn has_other_host(view: &View, port: &TransportAddr, node: &str) -> bool {
+fn has_pod_on_other_node(view: &View, port: &TransportAddr, node: &str) -> bool {
     let Some(balancer) = view.ports.get(port) else { return false };
     ready_endpoints(port, balancer).iter().any(|endpoint| endpoint.node.as_str() != node)
 }

@@ -62,13 +62,15 @@ pub(super) fn has_agent(peer: &Peer, probes: &Probes) -> bool {
     last_answer(peer, probes).is_some_and(|answer| answer.is_agent_running())
 }
 
-/// Whether the peer's eBPF programs answer that their agent has stopped, but so recently that the plan still uses the
-/// peer.
+/// Whether the peer's agent has been gone for at least [`AGENT_TIMEOUT`], but is still within the longer grace period
+/// in which the plan uses the peer. The peer's eBPF programs report that in their answers to probes.
 pub(super) fn has_lost_agent(peer: &Peer, probes: &Probes) -> bool {
     peer.addresses.iter().any(|address| match probes.get(address) {
         Some(Probe::Answered(reply)) => {
-            // `has_agent` stays true for a grace period, which is much longer than `AGENT_TIMEOUT`.
+            // Despite its name, `has_agent` is true throughout the grace period.
             let is_within_grace_period = reply.has_agent();
+
+            // `age` is the time since the agent last ran.
             let agent_absence = Duration::from_secs(reply.age.into());
             is_within_grace_period && agent_absence >= AGENT_TIMEOUT
         }

@@ -23,6 +23,7 @@ impl Agent {
             self.snapshot.save(state);
         }
 
+        // In an audit, the drivers compare the whole plan with the kernel's state, instead of applying only changes.
         let transition = Transition {
             config: &state.config,
             view,
@@ -38,6 +39,8 @@ impl Agent {
         self.is_audit_due = false;
 
         state.drivers.build(&transition, outcome).await;
+
+        // Building may take long, so show the liveness checks that the main loop is not stuck.
         self.record_heartbeat();
 
         // The switch also installs the fence, which stops this host from answering for a VIP whose ownership has
@@ -61,6 +64,8 @@ impl Agent {
     }
 
     /// Whether the drivers must compare the whole plan with the kernel's state, instead of applying only changes.
+    ///
+    /// One reason is a "foreign" address: one that may be on an interface although the last plan did not put it there.
     fn needs_audit(&self, state: &State, view: &View) -> bool {
         let is_audit_cheap = view.config.services.is_empty();
         let last = PreviousPlan { view: &state.view, desired: &state.desired };

@@ -25,21 +25,23 @@ impl Agent {
     pub(super) fn elect(&mut self, state: &mut State) -> Elected {
         let config = &self.configs.active;
 
-        // Copy the election's state for status requests, and pass any commands on to VRRP.
+        // Copy the Raft or VRRP state for status requests, and pass any commands on to VRRP.
         state.quorum = self.election.member().map(|member| member.standing());
         if let Some(groups) = self.election.vrrp() {
             state.admin.send_to_vrrp(groups);
             state.vrrp = groups.status(config);
         }
 
-        // Run the election's pending work. While the first tables are built, this host acts as if no VIP had an owner.
+        // Run the election's pending work, and read this host's role for each VIP. While the first tables are built,
+        // this host acts as if no VIP had an owner.
         self.election.settle(config);
         let mut roles = match self.phase {
             Phase::Preparing => VipRoles::default(),
             Phase::Serving | Phase::Leaving => self.election.standings(config),
         };
 
-        // Do not use a VIP that some other host may already answer for.
+        // Do not use a VIP that some other host may already answer for. The election shares among the hosts which VIPs
+        // have passed this detection (are "verified"), so it is both asked and told.
         if let Some(detector) = &mut self.conflict_detector {
             let first_epoch = self.election.summary().first_epoch;
             detector
@@ -49,11 +51,15 @@ impl Agent {
 
         let unready = self.agreed_unready_backends(&roles);
         let summary = self.election.summary();
+
+        // `seed` is the cluster's hash seed, and `leads` says whether this host holds the main Lease.
         Elected { roles, unready, seed: summary.seed, leads: summary.leads }
     }
 
-    /// The unhealthy backends that all hosts must exclude alike. The Raft quorum decides which; without one, a peer
-    /// that owns all VIPs does. `None` means that this host's own health checks apply.
+    /// The unhealthy backends that all hosts must exclude alike. `None` means that this host's own health checks apply.
+    ///
+    /// A Raft quorum decides which these are. Without a quorum, this host follows the report of a peer that owns all
+    /// VIPs.
     fn agreed_unready_backends(&mut self, roles: &VipRoles) -> Option<BTreeSet<String>> {
         if let Some(member) = self.election.member()
             && let Some(unready) = member.unready()
@@ -61,6 +67,7 @@ impl Agent {
             return Some(unready);
         }
 
+        // `counts` returns the reported backends only if their sender owns all VIPs.
         let owners_report = self.sources.owner_readiness.borrow().clone();
         owners_report.counts(roles)
     }
@@ -68,7 +75,8 @@ impl Agent {
     /// Tells the election how suitable an owner this host is. Its priority is lower while it has no eBPF programs,
     /// fails health checks, or has yet to receive the current owner's flows.
     ///
-    /// Also updates the inputs from which Service Leases are assigned to nodes.
+    /// Also tells it which backends accept no connections, which peers are silent, and the inputs from which Service
+    /// Leases are assigned to nodes.
     pub(in crate::agent) fn set_priority(&mut self, state: &State, view: &View) {
         let has_load_balancers = !view.ports.is_empty() || !state.config.load_balancers.is_empty();
         let priority = Priority {
@@ -77,7 +85,8 @@ impl Agent {
             catching_up: self.is_catching_up(state),
             health: &self.sources.health.borrow(),
         };
-        self.election.set_unreachable(self.sources.checks.unreachable());
+        let unreachable_backends = self.sources.checks.unreachable();
+        self.election.set_unreachable(unreachable_backends);
         self.election.set_priority(&self.configs.active, priority);
         self.election.set_silent_peers(view.silent_hosts().keys().cloned().collect());
         self.election.set_placement(lease_placement(state, view));

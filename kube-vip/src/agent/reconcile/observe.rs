@@ -24,7 +24,8 @@ pub(super) struct Observed {
 }
 
 impl Agent {
-    /// Gathers the inputs of a plan. Also sets the ARP and forwarding sysctls, and updates the peers' liveness.
+    /// Gathers the inputs of a plan. Also starts loading the eBPF programs for IPv6 if needed, sets the ARP and
+    /// forwarding sysctls, and updates the peers' liveness.
     pub(super) fn observe(&mut self, state: &mut State, outcome: &mut Outcome) -> Observed {
         // The first plan may hold the state's lock for long, so status requests get a copy to answer from meanwhile.
         if !self.planner.has_planned() {
@@ -32,6 +33,8 @@ impl Agent {
         }
 
         self.update_effective_config(state);
+
+        // Take the connection monitor's latest verdicts on which backends fail.
         state.connections.adopt_verdicts();
 
         let is_loading_ipv6 = self.load_ipv6_programs(state, outcome);
@@ -40,9 +43,11 @@ impl Agent {
         self.set_arp_sysctls(state, outcome);
         let forwarding = self.enable_forwarding(state);
 
-        // The liveness check and the plan share one copy of the next hops. Otherwise the plan could see a next hop
-        // vanish before an outage timer runs for its host.
+        // Any observation that changes from here on wakes the main loop again.
         self.sources.mark_seen();
+
+        // The liveness check and the plan share one copy of the next hops. Otherwise the plan could drop a peer that
+        // the liveness check has not yet seen fail.
         let hops = self.sources.hops.borrow().clone();
         self.peers.update_liveness(state, &self.sources, &hops);
 
@@ -53,6 +58,9 @@ impl Agent {
     /// ones lack it. Reports a failed load, and returns whether a load is still awaited.
     fn load_ipv6_programs(&mut self, state: &mut State, outcome: &mut Outcome) -> bool {
         let needs_ipv6 = state.config.limits.ipv6;
+
+        // `is_pending` also starts the load, unless one is running or has failed recently. `refused` is the error of
+        // the last attempt.
         let is_pending = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
         let failure = if is_pending { self.ipv6_upgrade.refused.clone() } else { None };
         let is_awaited = is_pending && failure.is_none();
@@ -122,11 +130,16 @@ impl Agent {
         let mut view = self.read_sources(state);
         view.hops = observed.hops;
         view.forwards = observed.forwarding;
+
+        // Copy the election's results: each VIP's role, the unhealthy backends, the hash seed, whether this host holds
+        // the main Lease, and the removed VIPs that another agent still answers for.
         view.standings = elected.roles;
         view.unready = elected.unready;
         view.secret = elected.seed;
         view.leads = elected.leads;
         view.set_departed_vips(self.election.departed_vips());
+
+        // Hosts that have stopped answering ping count as unreachable at once.
         self.peers.mark_dead_hosts(&mut view);
 
         // Each optional feature adds its own observations, and may ask whether this host holds some Lease.
@@ -139,15 +152,16 @@ impl Agent {
         self.keep_inherited_addresses(state, &mut view);
 
         // Decide whether this host may announce routes, and whether it may reset the connections that it does not know.
-        view.converged = self.update_convergence(state, &view, observed.is_loading_ipv6);
+        let may_announce_routes = self.update_convergence(state, &view, observed.is_loading_ipv6);
+        view.converged = may_announce_routes;
         view.cut_off =
             self.convergence.update_isolation(plan::has_lost_all_peers(&view), Instant::now());
         self.peers.mark_unknown_connections(&mut view, state, &self.sources);
         view
     }
 
-    /// Starts a view from the current configuration and the latest observations of the host and its peers. Takes the
-    /// Service ports that were waiting for this plan.
+    /// Starts a view from the current configuration and the latest observations of the host and its peers. Consumes the
+    /// Service ports that have arrived since the last plan, if any.
     fn read_sources(&mut self, state: &State) -> View {
         // IPv6 VIPs are left out until the eBPF programs for them are loaded.
         let config = if state.lacks_ipv6() {
@@ -164,7 +178,10 @@ impl Agent {
             Phase::Preparing | Phase::Serving => self.sources.probes.borrow().clone(),
         };
 
+        // These paths to peers cross a stateful firewall.
         view.set_stateful_paths(&self.sources.stateful_paths.borrow());
+
+        // Copy the backends' health, and the state of this host.
         view.health.clone_from(&self.sources.health.borrow());
         view.set_unreachable(&self.sources.checks.unreachable());
         view.has_service_proxy = *self.sources.has_service_proxy.borrow();
@@ -174,10 +191,16 @@ impl Agent {
 
         // The rest matters only in Kubernetes.
         if let Some(cluster) = &state.cluster {
+            // Nothing is forwarded to a new peer until the path to it has been probed.
             view.find_untested_peers(&state.view);
+
+            // Copy the settings for Services.
             view.set_expects_services(self.sources.expects_services);
             view.set_redirects_pods(cluster.options.redirects_pods);
             view.set_datapath(cluster.options.datapath);
+
+            // `firewall_rules` has the host's raw rules, and `firewall` the results of checking them against the last
+            // plan.
             view.set_firewall(&self.sources.firewall_rules.borrow());
             view.set_unrouted_networks(&self.sources.unrouted.borrow().networks);
             view.set_proxy_ports(&self.sources.firewall.borrow().proxy_ports);
@@ -192,6 +215,8 @@ impl Agent {
     fn keep_inherited_addresses(&mut self, state: &State, view: &mut View) {
         let now = Instant::now();
         let previous_view = &state.view;
+
+        // Under a Raft quorum, this host's own VIPs are kept too, in case their ownership lapses briefly.
         self.inheritance.keep_owned_vips(previous_view, now);
 
         // The first plan attaches the programs, and with them the fence.
@@ -199,23 +224,28 @@ impl Agent {
         if self.phase == Phase::Leaving || !will_be_fenced {
             self.inheritance.clear();
         }
+
+        // Write the remaining addresses into the view.
         self.inheritance.update(view, now);
     }
 
-    /// Returns whether this host knows enough to announce routes for its VIPs. `is_loading_ipv6` means that the eBPF
-    /// programs for IPv6 are still being loaded.
+    /// Returns whether this host knows enough to announce routes for its VIPs. It also may once routes have been held
+    /// back for too long, or have been announced before. `is_loading_ipv6` means that the eBPF programs for IPv6 are
+    /// still being loaded.
     fn update_convergence(&mut self, state: &State, view: &View, is_loading_ipv6: bool) -> bool {
         let Some(routing) = &view.config.routing else { return false };
 
         // Only the eBPF data plane forwards connections to peers, so only it must have listed and probed them all.
+        // `view.forwards` is set only with the nftables data plane.
         let uses_ebpf = view.forwards.is_none();
         let awaits_peers = uses_ebpf && (routing.awaits_hosts || has_unprobed_peer(state, view));
 
+        let are_all_owners_known = view.inherited_addresses().is_empty();
         let is_complete = self.planner.has_planned()
             && !is_loading_ipv6
             && !awaits_peers
             && is_api_server_health_known(view)
-            && view.inherited_addresses().is_empty();
+            && are_all_owners_known;
         self.convergence.evaluate(is_complete, state.has_routes(), Instant::now())
     }
 }

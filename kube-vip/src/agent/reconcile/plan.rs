@@ -67,14 +67,17 @@ impl Planner {
             }
         }
 
-        // The baseline is the plan as if all backends worked. The connection monitor's verdicts then take the failing
-        // ones out of it.
+        // The baseline is the plan as if all backends worked. `follow` updates it in place, unless the change affects
+        // other parts of the plan.
         let is_baseline_updated = plan::follow(view, baseline, changed);
         if !is_baseline_updated {
             return false;
         }
 
         view.ports.extend(changed.iter().cloned());
+
+        // The probe inputs hold the baseline's frontends. The connection monitor's verdicts take the failing backends
+        // out of those.
         self.probe_inputs = Arc::new(self.probe_inputs.updated(view, &baseline.dataplane));
         desired.dataplane.frontends = verdicts.apply(&self.probe_inputs);
         true

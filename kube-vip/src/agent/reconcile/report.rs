@@ -25,17 +25,22 @@ impl Agent {
         mut outcome: Outcome,
     ) {
         self.report_to_cluster(state, &view, &desired, &mut outcome);
+
+        // Save the results of health checks and path probes for the next agent.
         self.sources.save_verdicts();
 
+        // Log new errors, and the frontends whose backends have all gone down or have recovered.
         log_new_failures(&state.failures, &outcome.failures);
         log_all_down(&state.desired, &desired);
 
         let is_starting = is_starting(state, &view);
         self.record(state, view, desired, outcome);
+
+        // Tell the peers a hash of the Service endpoints that this host has applied.
         self.publish_endpoint_digest(state);
 
-        // A restarted owner already has connections that a failover would end. The election must learn that now, and
-        // not only at the next tick.
+        // A restarted owner already has connections that a failover would end. The election must learn that cost of
+        // moving its VIPs at once, and not only at the next tick.
         if is_starting {
             self.set_move_costs(state);
         }
@@ -63,8 +68,10 @@ impl Agent {
         desired: &Desired,
         outcome: &mut Outcome,
     ) {
+        // IPv6 is "untested" until its eBPF programs are loaded and the peers have been probed with it.
         self.update_untested_ipv6(state, view);
 
+        // This also advances the tracking of the paths to peers, so it runs outside Kubernetes too.
         let path_event = state.path_events.due_event(view, Instant::now());
         let Some(cluster) = &mut state.cluster else { return };
 
@@ -120,19 +127,21 @@ impl Agent {
         }
 
         // Without a quorum, only the results of an owner count.
-        let Some(peers) = &state.drivers.peers else { return };
+        let Some(peer_channel) = &state.drivers.peers else { return };
         let is_owner = view.standings.values().any(|role| matches!(role, VipRole::Owner { .. }));
         if !is_owner {
-            peers.report_excluded(None);
+            peer_channel.report_excluded(None);
             return;
         }
 
         let mut excluded = plan::unready(&view.config, &view.health);
-        // In a large cluster, the report also names the nodes that this host has found dead.
-        if !self.sources.pace().is_small() {
-            excluded.extend(self.peers.hints());
+        // In a large cluster, only owners probe all nodes often, so the same list also names the dead nodes.
+        let is_large_cluster = !self.sources.pace().is_small();
+        if is_large_cluster {
+            let dead_nodes = self.peers.hints();
+            excluded.extend(dead_nodes);
         }
-        peers.report_excluded(Some(excluded));
+        peer_channel.report_excluded(Some(excluded));
     }
 
     /// Call this after a plan has been applied. Publishes a hash of the Service endpoints that this host's data plane

@@ -35,12 +35,15 @@ fn check_secret(config: &Config) -> anyhow::Result<()> {
 
 /// Runs the startup checks of a plain host. Returns warnings about what must still happen before the start.
 pub(crate) async fn check_file(mut config: Config) -> anyhow::Result<Vec<String>> {
+    // A witness only votes in the quorum, so it has no network setup to check.
     if config.election.witness().is_some() {
         check_secret(&config)?;
         return Ok(Vec::new());
     }
 
     let mut links = links::snapshot().await.context("failed to list network interfaces")?;
+
+    // Resolve alternative interface names (altnames), and add the interfaces that lead to backends.
     use_primary_names(&mut config, &links);
     add_backend_links(&mut config, &links);
 

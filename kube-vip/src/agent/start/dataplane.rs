@@ -48,26 +48,34 @@ impl FencedHost {
     ) -> anyhow::Result<Self> {
         let preloaded = preload.programs().await;
         let mut addresses = Addresses::new(&config.instance);
+
+        // The kernel would answer for a killed agent's addresses that the new fence does not cover, so remove those.
         remove_unfenced(&mut addresses, config).await;
 
         let uplinks = uplinks(config, links);
         let driver = open_driver(config, links, &uplinks, preloaded, needs_programs).await?;
+
+        // `Rollback` wraps the driver, and closes it again if the start fails.
         let mut dataplane = Rollback::new(driver, &config.vips, links);
 
-        // Until the clock is set, the eBPF programs report to peers that no agent is running.
+        // The agent shows that it is alive by writing the time to an eBPF map. Until it does, the programs report to
+        // peers that no agent is running.
         let mut clock_writer = dataplane.clock_writer();
         clock_writer.set()?;
 
-        // If the data plane is inherited, the previous agent has already checked its VIPs for address conflicts. A
-        // Lease records which VIPs have been checked, so detection can run there all the same.
+        // Conflict detection is skipped if the data plane is inherited, because the previous agent has done it. With a
+        // Lease it always runs, since the Lease records which VIPs need no second check.
         let is_inherited = dataplane.unavailable.is_none() && !dataplane.started_empty();
         let detects_conflicts = has_lease || !is_inherited;
         let conflict_detector = detects_conflicts.then(|| ConflictDetector::start(config, links));
 
-        // Fence the elected VIPs. If they can fail over, the nftables rules must not outlive a dead agent.
+        // If the VIPs can fail over, the nftables rules get a limited lifetime, so that they do not outlive a dead
+        // agent.
         if config.election.fails_over() {
             dataplane.expire_rules();
         }
+
+        // Fence the elected VIPs.
         dataplane.silence(uplinks, config.vips.elected())?;
 
         let sysctls = open_sysctls(dir, config, &dataplane);
@@ -85,7 +93,8 @@ impl FencedHost {
 }
 
 /// Opens the data plane's driver with eBPF, and falls back to nftables if the host does not allow that. With
-/// `needs_programs`, a failure to load the eBPF programs is an error instead.
+/// `needs_programs`, a failure to load the eBPF programs is an error instead. An obstacle that is known before loading
+/// always causes the fallback.
 async fn open_driver(
     config: &Config,
     links: &Links,
@@ -94,6 +103,7 @@ async fn open_driver(
     needs_programs: bool,
 ) -> anyhow::Result<Driver> {
     if let Some(reason) = ebpf_obstacle(config, uplinks).await {
+        // Unload the unused programs before the fallback is opened.
         drop(preloaded);
         return Ok(Driver::without_ebpf(&config.instance, reason));
     }

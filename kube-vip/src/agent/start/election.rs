@@ -34,8 +34,8 @@ pub(super) struct ElectionSetup<'a> {
 }
 
 impl ElectionSetup<'_> {
-    /// Starts the election of VIP owners. Returns it with the task that replicates flows to the other candidates, if
-    /// there is one.
+    /// Starts the election of VIP owners. Returns it with the `Peers` handle, through which flows are replicated to the
+    /// other candidates, if there is one.
     pub(super) async fn start(mut self) -> anyhow::Result<(Box<dyn Election>, Option<Arc<Peers>>)> {
         // With a Kubernetes Lease, the agents also message each other directly. They know each other by these keys.
         let agent_group = self.start_group()?;
@@ -50,10 +50,11 @@ impl ElectionSetup<'_> {
         let peers = if self.config.election.secret().is_some()
             && let Some(vrrp_groups) = election.vrrp()
         {
+            // `travels` takes the eBPF maps whose flows are replicated.
             let replication_maps = self.dataplane.travels();
             vrrp_groups.replicate(self.config, replication_maps).await?
-        } else if let Some(member) = election.member() {
-            self.replicate_in_quorum(member)
+        } else if let Some(raft_member) = election.member() {
+            self.replicate_in_quorum(raft_member)
         } else {
             self.discover_peers(identity)
         };
@@ -77,7 +78,8 @@ impl ElectionSetup<'_> {
         cluster.start_group(self.config, settings, self.sources, self.contested.clone())
     }
 
-    /// Starts the kind of election that the configuration asks for.
+    /// Starts the kind of election that the configuration asks for. With a Lease, `group` lets the agents message each
+    /// other while the API server is down.
     async fn start_election(
         &mut self,
         group: Option<GroupTasks>,
@@ -85,10 +87,13 @@ impl ElectionSetup<'_> {
         let config = self.config;
         let fence = self.dataplane.fence();
         let heartbeat = self.heartbeat.clone();
+
+        // The policy for ownership while the VIP's interface is down.
         let on_link_down =
             self.cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
 
         Ok(match &config.election {
+            // The file names a fixed owner.
             config::Election::File => Box::new(Fixed::start(config, fence, heartbeat)),
             config::Election::Quorum(quorum) => {
                 Box::new(Member::start(config, quorum, fence, on_link_down, heartbeat).await?)
@@ -98,6 +103,7 @@ impl ElectionSetup<'_> {
                 Box::new(Groups::prepare(config, fence, heartbeat)?)
             }
             config::Election::Vrrp(_) => Box::new(Groups::start(config, fence, heartbeat)?),
+            // This host campaigns for Kubernetes Leases, or in etcd.
             config::Election::Lease { .. } => {
                 let candidacy = self.take_candidacy()?;
                 let links = self.sources.links.clone();
@@ -120,7 +126,10 @@ impl ElectionSetup<'_> {
         let mut candidacy =
             self.candidacy.take().context("no Lease is configured for leader election")?;
 
-        if let ElectionStore::Lease { settings, .. } = &mut candidacy.by {
+        let store = &mut candidacy.by;
+        if let ElectionStore::Lease { settings, .. } = store {
+            // `unavailable` is the reason why eBPF cannot be used. Without eBPF, `strength` says what kind of fence the
+            // interface has.
             let has_ebpf = self.dataplane.unavailable.is_none();
             settings.fenced =
                 has_ebpf || self.dataplane.strength(&self.config.interface).keeps_deadlines();
@@ -139,11 +148,13 @@ impl ElectionSetup<'_> {
     /// Starts connecting to the agents that are found through Kubernetes, and replicating flows to them. Returns `None`
     /// if there is no discovery, or no use for it.
     fn discover_peers(&mut self, identity: Option<Identity>) -> Option<Peers> {
+        // `travels` takes the eBPF maps whose flows are replicated. Without eBPF there are none.
         let replication_maps = self.dataplane.travels();
         let discovery = self.discovery.take()?;
 
         // To place Service Leases, agents must know which of them are alive, even with nothing to replicate.
-        if replication_maps.is_none() && discovery.key != SERVICES_PEER {
+        let serves_services = discovery.key == SERVICES_PEER;
+        if replication_maps.is_none() && !serves_services {
             return None;
         }
         Some(Peers::discover_with_key(discovery, replication_maps, identity))

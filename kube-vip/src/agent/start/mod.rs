@@ -94,6 +94,7 @@ impl UpgradeRole {
 }
 
 /// Starts all parts of an agent, runs its main loop, and shuts it down. A startup error leaves the host unchanged.
+/// `preload` loads the eBPF programs in the background.
 ///
 /// Returns `Some` if an upgrade has ended the agent: the part that must still hand over to the new process.
 pub(super) async fn run(
@@ -111,7 +112,8 @@ pub(super) async fn run(
     let CheckedHost { links, dir, mut configs } = check_host(config, preload).await?;
     let config = Arc::clone(&configs.active);
 
-    // In an upgrade, the predecessor must release the locks first. If it had eBPF programs, this agent needs them too.
+    // In an upgrade, wait until the predecessor has released the locks. It answers whether it had eBPF programs, in
+    // which case this agent needs them too.
     let predecessor = upgrade_role.predecessor();
     let needs_programs = match predecessor {
         Some(link) => link.await_release()?,
@@ -131,6 +133,8 @@ pub(super) async fn run(
         FencedHost::open(&config, &links, &dir, preload, has_lease, needs_programs).await?;
     let heartbeat = watch::Sender::new(Instant::now());
     host.report_progress_to(heartbeat.clone());
+
+    // Adding thousands of addresses takes seconds, so a shutdown signal interrupts it.
     host.addresses.end_with(signals.received());
 
     let view = View::beginning(Arc::clone(&config), ports, links);
@@ -143,6 +147,7 @@ pub(super) async fn run(
         config: &Config { instance: config.instance.clone(), ..backlog.config.clone() },
         changes: &mut changes,
         cluster: cluster.as_ref().map(Cluster::access),
+        // Through this, a feature wakes the main loop.
         wake: &sources.features,
     })?;
 
@@ -163,7 +168,7 @@ pub(super) async fn run(
     let sessions = host.dataplane.sessions().unwrap_or_default();
     let announcers = drivers::announcers(&config, &host.dataplane, heartbeat.subscribe())?;
 
-    // Nothing fails from here on.
+    // Nothing fails from here on, so `commit` disarms the data plane's rollback.
     let drivers = Drivers {
         addresses: host.addresses,
         conntrack: Conntrack::default(),
@@ -179,9 +184,11 @@ pub(super) async fn run(
     let saved_state = api.as_ref().map(|api| api.saved().clone()).unwrap_or_default();
     saved_state.start_saving();
     let instance = config.instance.clone();
+
+    // Do not keep the first configuration in memory for the agent's whole life.
     drop(config);
 
-    // Assemble the agent.
+    // Assemble the agent. The connection monitor exchanges its results with the peers over a `bulletin` channel.
     let (connections, monitor_task) = Monitor::new(
         &view,
         sources.links.clone(),
@@ -245,7 +252,11 @@ async fn check_host(config: Config, preload: &mut Preload) -> anyhow::Result<Che
 
     let links = links::snapshot().await.context("failed to list network interfaces")?;
     let dir = RunDir::new(run_dir());
-    let locks = VipLocks::acquire(&dir, &config.instance, [])?;
+    let no_vips_yet = [];
+    let locks = VipLocks::acquire(&dir, &config.instance, no_vips_yet)?;
+
+    // `configs.active` is `config` without the VIPs that this host cannot serve, such as those that another instance
+    // has locked.
     let configs = Configs::new(config, &links, locks);
     checks::check(&configs.active, &links)?;
     Ok(CheckedHost { links, dir, configs })
@@ -276,12 +287,12 @@ async fn start_sources(
         cluster.is_some_and(|cluster| preload::balances_services(&cluster.manager));
 
     // The host's firewall rules affect the plan only in Kubernetes. On a plain host they merely cause warnings, because
-    // they were written for the fast path.
+    // its administrator is expected to have adapted the rules to kube-vip's eBPF forwarding.
     let firewall_affects_plan = cluster.is_some_and(has_load_balancers);
     sources.watch_firewall(firewall_affects_plan).await;
 
-    // A service proxy, such as kube-proxy, matters only if this agent writes the Services' status, from which the proxy
-    // learns their addresses.
+    // A service proxy, such as kube-proxy, learns the Services' addresses from their status. So it matters only if this
+    // agent `writes` that status.
     if let Some(cluster) = cluster
         && cluster.manager.services.as_ref().is_some_and(|services| services.writes)
     {
@@ -289,8 +300,9 @@ async fn start_sources(
     }
 
     // Start the heartbeats early, so that the first plan does not send connections to a node that the previous agent
-    // knew to be dead.
-    if host.is_inherited && cluster.is_some() && Pace::of(view).is_small() {
+    // knew to be dead. This is limited to small clusters, in which every host checks all peers at the full rate.
+    let inherits_data_plane = host.is_inherited;
+    if inherits_data_plane && cluster.is_some() && Pace::of(view).is_small() {
         peers::update_heartbeat_targets(view, &sources);
     }
 
@@ -301,7 +313,7 @@ async fn start_sources(
 
     // Clients may already be arriving, as on a node where Go kube-vip has just exited.
     let forwards_services = has_programs && sources.expects_services && !view.ports.is_empty();
-    if host.is_inherited || forwards_services {
+    if inherits_data_plane || forwards_services {
         sources.await_next_hops(&view.config).await;
         sources.start_probes(view).await;
     }

@@ -16,9 +16,9 @@ use crate::status::{Code, Condition, ServiceStatus, Status};
 const SAMPLE_SIZE: usize = 50;
 
 /// Adds the problems and notices that the agent already knows to `found`, which holds the findings of active probes, if
-/// any. Conditions that say less than another one in the list are left out.
+/// any. If two conditions describe one problem, only the more detailed one is kept.
 pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Snapshot) {
-    let mut known = diagnose(&status_of_suspects(snapshot));
+    let mut known = diagnose(&status_of_likely_problems(snapshot));
 
     // If a probe has found a peer unreachable, its finding replaces the agent's own, because it knows the cause better.
     for probed in found.iter().filter(|condition| condition.code == Code::PeerUnreachable) {
@@ -30,9 +30,11 @@ pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Sn
     found.extend(known);
     found.extend(snapshot.connections.problems());
     found.extend(blocked_replies(snapshot).take(SAMPLE_SIZE).map(|(_, condition)| condition));
+
+    // Add a notice if the snapshot itself is out of date.
     found.extend(snapshot.outdated());
 
-    // A condition of the host is left out if the list has a more detailed one already.
+    // Add the conditions of the host as a whole, which are summaries, unless `found` has their details already.
     let codes: BTreeSet<Code> = found.iter().map(|condition| condition.code).collect();
     for condition in snapshot.conditions.all() {
         let has_details = details_of(condition.code).iter().any(|code| codes.contains(code));
@@ -42,7 +44,10 @@ pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Sn
     }
 }
 
-/// The codes that describe a host's condition in more detail, and replace it in the list.
+/// The codes of the findings that make a host-wide summary with `code` redundant.
+///
+/// A code can be listed for itself, because the findings for single watches or interfaces use the same code as their
+/// summary.
 fn details_of(code: Code) -> &'static [Code] {
     match code {
         Code::EbpfNotPermitted | Code::EbpfUnavailable | Code::NothingBalances => {
@@ -60,7 +65,7 @@ fn details_of(code: Code) -> &'static [Code] {
 
 /// Builds a reduced status for diagnosis, with only the VIPs, Services and frontends that may have a problem. Most
 /// kinds are limited to [`SAMPLE_SIZE`] entries.
-fn status_of_suspects(snapshot: &Snapshot) -> Status {
+fn status_of_likely_problems(snapshot: &Snapshot) -> Status {
     let planned = &snapshot.desired.dataplane;
     let with_conflicts =
         planned.vips.iter().filter(|(address, _)| snapshot.conflicts.contains_key(address));

@@ -47,7 +47,8 @@ pub(super) fn all_down_warning(
     (port, frontend): (&TransportAddr, &Arc<Frontend>),
 ) -> Option<String> {
     let backends = &frontend.backends;
-    let effect = if frontend.all_down {
+    let is_failing_open = frontend.all_down;
+    let effect = if is_failing_open {
         "failing open"
     } else if !backends.is_empty() && backends.values().all(fails_health_check) {
         "new connections fail"
@@ -278,7 +279,7 @@ fn backend_path(path: &ForwardingPath) -> BackendPath {
 type Fault = (Code, String);
 
 /// A reason why no backend of the frontend gets new connections: nothing balances on this host, or the Service has no
-/// serving Pod of the VIP's IP family.
+/// serving Pod of the VIP's IP family. The text is shown in each backend's row, and so speaks of one Pod.
 fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Option<Fault> {
     if let Balancer::Nobody(reason) = &snapshot.balancer {
         return Some((Code::BackendUnreachable, reason.clone()));
@@ -286,7 +287,8 @@ fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend)
 
     // Only the frontend of a Service has Pods.
     let (vip, ..) = key;
-    let mut endpoints = frontend.pods.as_ref()?.balancer.serving_endpoints();
+    let service_port = &frontend.pods.as_ref()?.balancer;
+    let mut endpoints = service_port.serving_endpoints();
     if endpoints.any(|pod| pod.address.is_ipv4() == vip.is_ipv4()) {
         return None;
     }
@@ -330,7 +332,12 @@ fn backend_fault(
 fn unhealthy_reason(snapshot: &Snapshot, backend: &plan::Backend) -> Option<String> {
     let own_check = backend.health.as_deref();
     let is_down_here = own_check.is_some_and(|health| !health.up);
+
+    // `agreed` is the hosts' shared verdict on whether the backend is up.
     let is_reported_down = backend.agreed == Some(false);
+
+    // Unless only other hosts see a failure, this host's own check gives the reason. There is none if that check passes
+    // or does not exist.
     if is_down_here || !is_reported_down {
         return check_failure(own_check?);
     }
@@ -344,12 +351,13 @@ fn unhealthy_reason(snapshot: &Snapshot, backend: &plan::Backend) -> Option<Stri
 
 /// Returns what the connection monitor knows of `backend`, and why the backend is not ready, if it is not.
 ///
-/// `fault` is the reason that the plan has. A failed probe is more specific, and replaces it.
+/// `plan_fault` is the code and text of the plan's reason to exclude the backend. A failed probe is more specific, and
+/// replaces it.
 fn connection_status(
     snapshot: &Snapshot,
     key: &TransportAddr,
     backend: SocketAddr,
-    fault: Option<Fault>,
+    plan_fault: Option<Fault>,
 ) -> (ConnectionStatus, Option<String>) {
     let monitor = &snapshot.connections;
     let port = Port::of(key);
@@ -359,19 +367,21 @@ fn connection_status(
 
     // The monitor's lesser problems are shown only for a backend that has no other fault.
     let problem = match port {
-        Some(port) if has_failed_probe || fault.is_none() => monitor.problem(port, backend),
+        Some(port) if has_failed_probe || plan_fault.is_none() => monitor.problem(port, backend),
         _ => None,
     };
     let (fault_code, unready_reason) = match &problem {
         Some(problem) if has_failed_probe => (None, Some(problem.message.clone())),
-        _ => fault.unzip(),
+        _ => plan_fault.unzip(),
     };
 
     let (_, _, protocol) = *key;
     let server = dataplane::server(protocol, backend);
     let status = ConnectionStatus {
         handshakes: monitor.handshakes(&server),
+        // Other frontends may use this backend too, and then add to its counters.
         shared: snapshot.traffic.is_shared(&server),
+        // `problem` is the form for clients. `probed` keeps the whole condition for the agent's own use.
         problem: problem.clone().map(Into::into),
         probed: problem.map(Box::new),
         cause: fault_code,

@@ -165,8 +165,8 @@ impl HostConditions {
 
     /// Adds what fails because neither eBPF nor nftables can balance on this host, for the given `reason`.
     fn add_missing_balancer(&mut self, state: &State, reason: &str) {
-        // Services still work through the service proxy, such as kube-proxy, but the other load balancers have no
-        // fallback.
+        // The nftables fallback may be active, and yet have failed to install its balancing rules. It leaves Services
+        // to kube-proxy, so its frontends are the other load balancers, which nothing else serves.
         let uses_nftables = state.drivers.dataplane.has_rules();
         if uses_nftables && !state.desired.dataplane.frontends.is_empty() {
             self.add(Code::NothingBalances, [format!("nothing balances: {reason}")]);
@@ -244,10 +244,12 @@ fn display_text(condition: &Condition) -> String {
     }
 }
 
-/// Warns if nothing may forward to Services: this node uses nftables, which leaves them to kube-proxy, but no
+/// Warns that connections to Services may fail: this node uses nftables, which leaves them to kube-proxy, but no
 /// kube-proxy was detected.
 fn no_service_proxy(state: &State) -> Option<Condition> {
     let view = &state.view;
+
+    // `view.forwards` is set only with the nftables data plane.
     let uses_ebpf = view.forwards.is_none();
     if uses_ebpf || view.has_service_proxy || view.ports.is_empty() {
         return None;

@@ -14,7 +14,7 @@ pub(in crate::agent) fn services_not_listed(state: &State) -> Option<Condition> 
     let cluster = state.cluster.as_ref().filter(|cluster| cluster.manager.services.is_some())?;
     let server = &cluster.server;
 
-    // Endpoints are listed only after the Services.
+    // A successful list of endpoints is enough, because they are listed only after the Services.
     if was_list_answered(server, "endpointslices", OK) || was_list_answered(server, "endpoints", OK)
     {
         return None;
@@ -27,8 +27,9 @@ pub(in crate::agent) fn services_not_listed(state: &State) -> Option<Condition> 
     }
 
     // Do not wait if the cluster's state was restored from disk. Nor wait for an API server that has never answered:
-    // while a cluster is created, that server waits for this agent.
-    if server.saved().is_in_use() || !server.requests().has_succeeded() {
+    // while a cluster is created, that server depends on this agent, so both would wait for ever.
+    let is_restored_from_disk = server.saved().is_in_use();
+    if is_restored_from_disk || !server.requests().has_succeeded() {
         return None;
     }
     Some(Code::Starting.about(HOST, "the API server has not listed the Services' endpoints yet"))

@@ -138,7 +138,8 @@ fn fence(state: &State) -> FenceStatus {
     let strength = match state.drivers.dataplane.strength(&state.config.interface) {
         FenceMechanism::Programs => FenceStrength::Programs,
         FenceMechanism::Rules => FenceStrength::Nftables,
-        // Without a fence, only an address's lifetime ends ownership. One that was there before the agent has none.
+        // Without a fence, ownership ends only when the address expires. A foreign address, which was on the host
+        // before the agent started, never expires.
         FenceMechanism::Lifetime if state.foreign_addresses.is_empty() => FenceStrength::Lifetime,
         FenceMechanism::Lifetime | FenceMechanism::None => FenceStrength::None,
     };
@@ -149,7 +150,8 @@ fn fence(state: &State) -> FenceStatus {
 fn uplinks(state: &State) -> Vec<UplinkStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
 
-    // The main VIP interface is listed first. A newer configuration may not have been applied yet.
+    // Take the names from the last plan's configuration, which lists the main VIP interface first. `state.config` may
+    // be newer than the applied plan.
     let names = state.view.config.interfaces();
     names
         .filter(|name| state.desired.dataplane.uplinks.contains_key(*name))
@@ -195,8 +197,8 @@ fn egress_mode(egress: Egress) -> EgressMode {
     }
 }
 
-/// Reports how connections from this host's own processes reach a VIP: led to a backend by eBPF socket hooks on a
-/// cgroup, or else through the VIP's owner.
+/// Reports how connections from this host's own processes reach a VIP: redirected (`Led`) to a backend by eBPF socket
+/// hooks on a cgroup, or else through the VIP's owner.
 fn clients(state: &State) -> ClientsStatus {
     let dataplane = &state.drivers.dataplane;
     let sockets = dataplane.sockets();
@@ -210,19 +212,22 @@ fn clients(state: &State) -> ClientsStatus {
         processes: processes.to_owned(),
         way: if sockets.cgroup().is_some() { ClientsPath::Led } else { ClientsPath::Owner },
         cgroup: sockets.cgroup().map(|path| path.display().to_string()),
+        // Why the socket hooks are missing, or cover only some of the requested processes.
         reason: sockets.reason().map(str::to_owned).or_else(|| dataplane.unavailable.clone()),
     }
 }
 
 /// Builds the status of flow replication, with the progress towards each peer.
 fn replication(state: &State, mut report: Report) -> ReplicationStatus {
-    // In a large cluster, a host that no client sends to has no keepalives, so it does not know the state of an idle
-    // connection to a peer. It lists only the peers that lag.
-    let has_keepalives = plan::Pace::of(&state.view).is_attentive();
-    if !has_keepalives {
+    // In a large cluster, only hosts with client traffic send keepalives. The others cannot tell whether an idle peer
+    // is connected, so they list only the peers with unsent updates (`behind`).
+    let checks_all_peers_often = plan::Pace::of(&state.view).is_attentive();
+    if !checks_all_peers_often {
         report.sent.retain(|_, progress| progress.behind > 0);
     }
 
+    // `translations` counts updates of NAT flows, and `strays` those of local flows that hash to the peer. `sweeping`
+    // means that a full resync is running.
     let hosts = report.sent.into_iter().map(|(id, progress)| ReplicationHostStatus {
         id,
         reached: progress.reached,

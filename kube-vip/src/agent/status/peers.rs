@@ -13,7 +13,8 @@ use crate::view::{Hop, PathState, Probe, Probes, View};
 
 /// The status of each address of each peer.
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
-    // Start from the latest probe results. The plan may know sooner that a host is dead, so its verdict overrides them.
+    // Start from the latest probe results. The last plan's view also marks the hosts that have stopped answering ping
+    // as silent, which is known sooner, so that mark takes precedence.
     let mut probes = state.probes.borrow().clone();
     for (address, probe) in &state.view.probes {
         if *probe == Probe::Silent {
@@ -21,6 +22,7 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
         }
     }
 
+    // A peer is usable only if it shares this host's hash seed. `obstacle` says why packets cannot be forwarded to it.
     let seed_digest = state.desired.dataplane.digest;
     let mut all = Vec::new();
     for (id, address, obstacle) in plan::peer_obstacles(&state.config, seed_digest, &probes) {
@@ -95,8 +97,8 @@ fn unusable_reason(
     let has_answered = matches!(probes.get(&address), Some(Probe::Answered(_)));
     let is_down = matches!(state.view.hops.get(&address), Some(Hop::Unresolved { .. }));
 
-    // Probes are answered by a peer's eBPF programs. A missing answer is a problem only if this host forwards with eBPF
-    // too, and uses that address.
+    // A problem in a peer's answer always counts. A missing answer counts only if this host has eBPF programs, since it
+    // otherwise needs none on the peer. Neither counts for an unused address.
     let probe_matters = (has_answered || state.has_programs())
         && !is_unused_ipv6_address(state, probes, id, address);
     if probe_matters && let Some(obstacle) = obstacle {
@@ -124,7 +126,8 @@ fn is_unused_ipv6_address(state: &State, probes: &Probes, id: &str, address: IpA
     }
 
     let Some(peer) = state.config.remote_peer(id) else { return false };
-    peer.addresses.iter().any(|address| address.is_ipv4() && probes.contains_key(address))
+    // The address is dispensable only if the peer is probed over IPv4 too.
+    peer.addresses.iter().any(|other| other.is_ipv4() && probes.contains_key(other))
 }
 
 /// The nodes that are not listed as peers.
@@ -167,8 +170,8 @@ fn has_only_unresolved_hops(view: &View, peer: &Peer) -> bool {
 pub(in crate::agent) fn blocked_replies(
     snapshot: &Snapshot,
 ) -> impl Iterator<Item = (IpAddr, Condition)> {
-    // Cloud security groups may drop the probes between peers while replies do reach the clients. Report nothing then;
-    // those paths have a warning of their own.
+    // A stateful firewall between peers suggests cloud security groups. These may drop the probes while replies do
+    // reach the clients, so nothing is reported here. The firewall has a warning of its own.
     let may_have_security_groups = !snapshot.view.stateful_paths().is_empty();
     let blocked = if may_have_security_groups { BTreeSet::new() } else { blocked_hosts(snapshot) };
 

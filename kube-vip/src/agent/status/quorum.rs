@@ -18,7 +18,7 @@ pub(in crate::agent) fn of_witness(
     member: &Member,
     bind_errors: Vec<String>,
 ) -> Status {
-    let node = member.standing();
+    let raft_status = member.standing();
     let reason = Some("this host is a witness".to_owned());
 
     let mut notices = config.notices.clone();
@@ -30,11 +30,13 @@ pub(in crate::agent) fn of_witness(
         version: version::FULL.to_owned(),
         host: config.local_peer.id.clone(),
         pid: std::process::id(),
-        ready: node.agreeing,
+        // A witness is ready while it has the quorum's up-to-date shared state.
+        ready: raft_status.agreeing,
         config: file.clone(),
         data_plane: Some(DataPlaneStatus { kind: DataPlaneKind::None, reason, remedy: None }),
+        // No local process is redirected to backends.
         clients: ClientsStatus { processes: "none".to_owned(), ..ClientsStatus::default() },
-        quorum: Some(status(&node)),
+        quorum: Some(status(&raft_status)),
         process: Some(super::process(process::usage())),
         notices,
         ..Status::default()
@@ -58,19 +60,21 @@ pub(super) fn error(status: &node::NodeStatus) -> Option<&str> {
 }
 
 /// Converts the Raft node's state for the status. A host that reaches no majority shows no leader.
-pub(super) fn status(status: &node::NodeStatus) -> QuorumStatus {
+pub(super) fn status(raft_status: &node::NodeStatus) -> QuorumStatus {
     let mut quorum = QuorumStatus {
-        role: role(status.role),
-        term: status.term,
-        leader: status.leader.clone(),
-        hosts: status.hosts.iter().map(host).collect(),
-        changing: status.changing,
-        differing: status.differing.clone(),
-        strangers: status.strangers.clone(),
-        trouble: error(status).map(str::to_owned),
+        role: role(raft_status.role),
+        term: raft_status.term,
+        leader: raft_status.leader.clone(),
+        hosts: raft_status.hosts.iter().map(host).collect(),
+        // Whether a membership change is in progress.
+        changing: raft_status.changing,
+        // The VIPs and the hosts (`strangers`) on which the local configuration and the quorum disagree.
+        differing: raft_status.differing.clone(),
+        strangers: raft_status.strangers.clone(),
+        trouble: error(raft_status).map(str::to_owned),
     };
 
-    if is_cut_off(status) {
+    if is_cut_off(raft_status) {
         forget_leader(&mut quorum);
     }
     quorum

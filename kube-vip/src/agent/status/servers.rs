@@ -48,13 +48,14 @@ fn add_proxied(rows: &mut Rows, report: &mut ServerReport, state: &State) {
     for proxy in state.desired.proxies.values() {
         for Upstream { backend, health, .. } in &proxy.upstreams {
             let is_down = health.as_ref().is_some_and(|health| !health.up);
-            let row = row(rows, &proxy.name, backend.address, Protocol::Tcp);
-            row.state = server_state(state, &proxy.name, backend.address, backend.weight, is_down);
+            let server_row = row(rows, &proxy.name, backend.address, Protocol::Tcp);
+            server_row.state =
+                server_state(state, &proxy.name, backend.address, backend.weight, is_down);
         }
     }
 
-    // After an upgrade, the connections that an older agent still serves count too.
-    for (name, load) in state.draining.loads_with(&state.drivers.proxies) {
+    // The counts cover this agent's proxies, plus those of older agents that are still draining after an upgrade.
+    for (name, load) in state.draining.total_connection_counts(&state.drivers.proxies) {
         for (server, open_connections) in load.open {
             if open_connections > 0 {
                 row(rows, &name, server, Protocol::Tcp).connections = Some(open_connections);

@@ -91,7 +91,8 @@ pub(super) fn is_delegated(service: &config::Service) -> bool {
 }
 
 /// Reports a Service that has no ready Pod, and whose ports are left to the service proxy, such as kube-proxy. Those
-/// ports have no frontend here that would report their lack of backends.
+/// ports have no frontend here that would report their lack of backends. A Service for which the configuration source
+/// has already reported such a delegation is skipped.
 fn no_proxy_endpoints(
     snapshot: &Snapshot,
     service: &config::Service,
@@ -182,8 +183,10 @@ fn needs_local_pod(snapshot: &Snapshot, service: &config::Service, status: &Serv
     is_proxied || is_tunnelled
 }
 
-/// What to do about a Service with `externalTrafficPolicy: Local` whose owner has none of its Pods. An election for
-/// each Service is suggested unless its first address has a Lease of its own already, or a tunnel.
+/// What to do about a Service with `externalTrafficPolicy: Local` whose owner has none of its Pods.
+///
+/// The usual remedy is `svc_election`, which gives each Service its own Lease. That is no help if the Service already
+/// has one, or if it uses WireGuard, which implies that setting.
 fn local_pod_remedy(config: &config::Config, service: &config::Service) -> &'static str {
     let address = service.vips.first();
     let has_tunnel = address.is_some_and(|vip| config.tunnel(vip).is_some());

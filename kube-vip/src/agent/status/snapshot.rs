@@ -87,6 +87,7 @@ impl Snapshot {
             installation: cluster
                 .map(|cluster| cluster.options.installation.clone())
                 .unwrap_or_default(),
+            // The peers whose agents are connected.
             reached: state.reached_peers(),
             warnings: warnings(state, &conditions, selection.as_ref()),
             summary: summary(state, &conditions, selection.as_ref()),
@@ -95,12 +96,15 @@ impl Snapshot {
             announce_error: state.drivers.announce_error(),
             fence: dataplane.fence(),
             is_fenced: state.is_fenced(),
+            // Whether this host has lost touch with the quorum's majority.
             is_cut_off: state.quorum.as_ref().is_some_and(quorum::is_cut_off),
+            // Whether eBPF is available.
             has_programs: dataplane.unavailable.is_none(),
             balancer: dataplane.balancer(),
             traffic: dataplane.traffic(),
             owners: state.owners.clone(),
             conflicts: conflicts(state),
+            // Why the pool allocator has given some Services no address.
             pools: cluster.and_then(|cluster| Some(cluster.allocator.as_ref()?.obstacles())),
             saved_at: None,
         }
@@ -138,14 +142,19 @@ impl SavedSnapshot {
     /// Saves a snapshot of `state`, from which status requests are answered while a long change holds the lock. Does
     /// nothing if there are few Services, or if the last snapshot is still recent.
     pub(in crate::agent) fn save(&self, state: &State) {
+        // Both the new configuration and that of the last plan count, because removing many Services is slow too.
         let service_count = state.config.services.len().max(state.view.config.services.len());
         let last_saved = self.latest.borrow().as_ref().and_then(|snapshot| snapshot.saved_at);
+
+        // Requests wait for `MAX_WAIT` anyway, so a snapshot that is younger than that is good enough.
         let has_recent_snapshot = last_saved.is_some_and(|time| time.elapsed() < MAX_WAIT);
         if service_count < MIN_SERVICES || has_recent_snapshot {
             return;
         }
 
-        let snapshot = Snapshot { saved_at: Some(Instant::now()), ..Snapshot::of(state, None) };
+        let all_services = None;
+        let snapshot =
+            Snapshot { saved_at: Some(Instant::now()), ..Snapshot::of(state, all_services) };
         self.latest.send_replace(Some(Arc::new(snapshot)));
     }
 

@@ -23,9 +23,14 @@ pub(super) fn vips<'a>(
 
 /// Builds the status of one VIP: its owner, this host's lease on it, its route, its failovers and any address
 /// conflicts.
+///
+/// `lease` is the ownership deadline in the kernel, while `lease_name` names the Kubernetes Lease. `held` means that
+/// the address is on an interface, and `unassigned` that it is deliberately left off.
 fn vip_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> VipStatus {
     let lease = lease_status(snapshot, address, vip);
     let route = routing::route(snapshot, address);
+
+    // With anycast, all hosts announce the route.
     let is_anycast = route.as_ref().is_some_and(|route| route.everyone);
 
     let tunnel = snapshot.config.tunnel(address).map(|tunnel| &tunnel.name);
@@ -79,13 +84,16 @@ pub(super) fn conflicts(state: &State) -> BTreeMap<IpAddr, Vec<ConflictStatus>> 
 
     let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (claim, heard) in state.conflicts.recent(now) {
+        let protocol = claim.by;
+        let first_seen_ago = now.duration_since(heard.first);
+        let last_seen_ago = now.duration_since(heard.last);
         all.entry(claim.address).or_default().push(ConflictStatus {
             mac: claim.mac.to_string(),
             peer: state.member_at(claim.mac).map(str::to_owned),
             interface: claim.interface.clone(),
-            by: claim.by.to_owned(),
-            since_seconds: now.duration_since(heard.first).as_secs(),
-            heard_seconds: now.duration_since(heard.last).as_secs(),
+            by: protocol.to_owned(),
+            since_seconds: first_seen_ago.as_secs(),
+            heard_seconds: last_seen_ago.as_secs(),
         });
     }
     all

@@ -62,20 +62,25 @@ impl Agent {
 }
 
 impl Draining {
-    /// Tells the old agent to stop accepting connections. Until it exits, a thread receives its counts of open
-    /// connections, and answers each report with this agent's health verdicts.
+    /// Starts a thread that tells the old agent to stop accepting connections. Until that agent exits, the thread
+    /// receives its counts of open connections, and answers with this agent's health verdicts.
     pub(in crate::agent) fn follow(&self, link: Link) {
         let draining = self.clone();
 
-        // A thread instead of a task, because the runtime is shut down if this agent is upgraded in turn.
+        // A task would not do: a later upgrade shuts this agent's runtime down while the old agent may still run.
         let thread = std::thread::Builder::new().name("upgrade".into());
         if let Err(error) = thread.spawn(move || draining.answer_reports(&link)) {
             warn!(%error, "failed to follow the previous agent, whose connections end now");
+
+            // Nobody will answer the old agent's reports, so forget its connection counts.
             *self.lock() = None;
         }
     }
 
     /// Tells the old agent that this one is serving, and answers its reports until it exits. This blocks.
+    ///
+    /// Each report has the old agent's connection counts. Each answer has this agent's verdicts on the backends'
+    /// health.
     fn answer_reports(&self, link: &Link) {
         let _ = link.send(&Message::Serving);
         while let Ok((Message::Loads(loads), _)) = link.receive(None) {
@@ -83,6 +88,7 @@ impl Draining {
             let _ = link.send(&Message::Verdicts(verdicts));
         }
 
+        // The old agent has no connections left to count.
         *self.lock() = None;
         info!("the previous agent has exited");
     }
@@ -93,7 +99,7 @@ impl Draining {
 
     /// The open and queued connections of this agent's proxies, plus those that older agents still serve after an
     /// upgrade.
-    pub(in crate::agent) fn loads_with(&self, proxies: &Proxies) -> Loads {
+    pub(in crate::agent) fn total_connection_counts(&self, proxies: &Proxies) -> Loads {
         let mut total = proxies.loads();
         if let Some(exchange) = &*self.lock() {
             for (name, load) in &exchange.loads {

@@ -68,7 +68,8 @@ impl Agent {
         let has_successor = true;
         self.prepare_exit(has_successor).await;
 
-        // Only VRRP can continue in another process. A quorum moves the VIPs, as for a restart.
+        // Only VRRP can continue in the new process. With any other election, `hand_over` moves the VIPs to other
+        // hosts.
         let election = if self.election.vrrp().is_some() {
             self.flush_replication().await;
             Some(self.election)
@@ -77,6 +78,8 @@ impl Agent {
             self.election.stop().await;
             None
         };
+
+        // Wait for any background load of the eBPF programs for IPv6, before the data plane is released.
         self.ipv6_upgrade.settle().await;
 
         let state = &mut *self.state.lock().await;
@@ -93,7 +96,8 @@ impl Agent {
             let addresses = std::mem::replace(&mut state.drivers.addresses, placeholder);
             upkeep = Some(Upkeep { clock, addresses, held: state.desired.addresses.clone() });
         } else if state.config.election.fails_over() {
-            // The new agent replaces an unpinned fence with its own, so this one must stop answering for the VIPs.
+            // Without pinned programs, the new agent sets up its own fence. End this agent's leases, so that its fence
+            // stops answering for the VIPs.
             stop_answering(&fence);
         }
         dataplane.release();
@@ -111,10 +115,12 @@ impl Predecessor {
     ///
     /// This blocks its thread, so it must not run as a task.
     pub(crate) async fn run(self) -> Result<()> {
+        // `live_parts` are VRRP and the proxies, which keep serving until the new agent has taken over.
         let Self { upgrade: Upgrade { successor, responder }, mut live_parts, heartbeat, upkeep } =
             self;
 
-        // The main loop has ended, so these tasks handle signals, and keep VRRP and the data plane alive.
+        // The main loop has ended, so tasks take over its duties. `send_heartbeats` keeps VRRP from resigning. `upkeep`
+        // keeps the pinned data plane from expiring, and has its own handle because the handover aborts it.
         let mut tasks = JoinSet::new();
         tasks.spawn(exit_on_signal(Signals::listen()?));
         let upkeep = upkeep.map(|upkeep| tokio::spawn(upkeep.run(heartbeat.subscribe())));
@@ -139,8 +145,10 @@ impl Predecessor {
 }
 
 impl LiveParts {
-    /// Hands over to the new agent or, if that fails, to another process of the old version. Returns the agent that
-    /// has taken over, and the response for the `kube-vip upgrade` command.
+    /// Hands over to the new agent or, if that fails, to another process of the old version. Returns the agent that has
+    /// taken over, and the response for the `kube-vip upgrade` command.
+    ///
+    /// `upkeep` is the task that keeps the data plane alive until the takeover.
     async fn hand_over_or_fall_back(
         &mut self,
         successor: Successor,
@@ -155,13 +163,14 @@ impl LiveParts {
             Err(error) => {
                 let reason = describe_failure(&error);
                 error!("{reason}");
-                let old_version = self.fall_back(successor, upkeep).await?;
-                Ok((old_version, HostResponse::Failed(reason)))
+                let fallback_agent = self.fall_back(successor, upkeep).await?;
+                Ok((fallback_agent, HostResponse::Failed(reason)))
             }
         }
     }
 
-    /// Lets the new agent start, passes it the listening sockets and the VRRP state, and waits until it serves.
+    /// Lets the new agent start, passes it the listening sockets, the counts of open connections and the VRRP state,
+    /// and waits until it serves.
     ///
     /// `upkeep` is the task that keeps the data plane alive meanwhile. It is stopped once the new agent takes over.
     async fn hand_over(
@@ -177,7 +186,7 @@ impl LiveParts {
 
         let (proxy_state, sockets) =
             self.proxies.hand_over().context("failed to share the listeners")?;
-        let loads = self.draining.loads_with(&self.proxies);
+        let loads = self.draining.total_connection_counts(&self.proxies);
         if let Some(upkeep) = upkeep {
             upkeep.abort();
         }
@@ -195,16 +204,19 @@ impl LiveParts {
         }
     }
 
-    /// Recovers from a failed upgrade: ends the `failed` process, starts this process's own, older program in its
+    /// Recovers from a failed upgrade: ends the `failed` process, starts this process's own, older executable in its
     /// place, and hands over to that. If this fails too, the election is stopped and the error returned.
+    ///
+    /// `upkeep` is the task that keeps the data plane alive until the takeover.
     async fn fall_back(
         &mut self,
         failed: Successor,
         upkeep: Option<&JoinHandle<()>>,
     ) -> Result<Successor> {
-        self.take_back(failed);
+        self.end_and_resume_vrrp(failed);
 
-        // Let the replacement start even without eBPF: a slower data plane is better than no agent.
+        // A successor must load eBPF programs only if it is told that this agent had them. Lift that demand, because a
+        // slower data plane is better than no agent.
         self.has_programs = false;
         let restarted = self.hand_over_to_own_program(upkeep).await;
 
@@ -216,21 +228,25 @@ impl LiveParts {
         restarted.context("the old version failed to start again too")
     }
 
-    /// Starts this process's own program again, and hands over to that process. Ends it if the handover fails.
+    /// Starts this process's own executable again, and hands over to the new process. Ends that process if the handover
+    /// fails.
+    ///
+    /// This is the fallback after a failed upgrade: this process has already shut most of itself down, and cannot
+    /// resume. `upkeep` is the task that keeps the data plane alive until the takeover.
     async fn hand_over_to_own_program(
         &mut self,
         upkeep: Option<&JoinHandle<()>>,
     ) -> Result<Successor> {
         let successor = Successor::start(Path::new(OWN_PROGRAM))?;
         if let Err(error) = self.hand_over(&successor, upkeep).await {
-            self.take_back(successor);
+            self.end_and_resume_vrrp(successor);
             return Err(error);
         }
         Ok(successor)
     }
 
     /// Ends a new agent that has failed to take over, and resumes speaking VRRP in its place.
-    fn take_back(&mut self, failed: Successor) {
+    fn end_and_resume_vrrp(&mut self, failed: Successor) {
         failed.end();
 
         if let Some(groups) = self.election.as_mut().and_then(|election| election.vrrp()) {
@@ -253,7 +269,7 @@ impl LiveParts {
         memory::return_freed();
 
         while self.proxies.has_connections() || self.draining.is_running() {
-            let report = Message::Loads(self.draining.loads_with(&self.proxies));
+            let report = Message::Loads(self.draining.total_connection_counts(&self.proxies));
             let answer = successor.link.send(&report).and_then(|()| successor.link.receive(None));
             let Ok((Message::Verdicts(verdicts), _)) = answer else { break };
 
@@ -276,7 +292,9 @@ impl Upkeep {
                 sleep(HEARTBEAT_INTERVAL).await;
             }
         };
-        tokio::join!(clock::advance(self.clock, heartbeat, Arc::default()), refresh);
+        // No main loop is left to react to a stalled clock.
+        let unused_stall_signal = Arc::default();
+        tokio::join!(clock::advance(self.clock, heartbeat, unused_stall_signal), refresh);
     }
 }
 
