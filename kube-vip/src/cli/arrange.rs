@@ -16,8 +16,9 @@ pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString
 
     let mut leading_flags = Vec::new();
     while let Some(word) = words.next() {
+        // `takes_next` returns `None` unless the word is a flag of `manager`.
         let Some(is_followed_by_value) = word.to_str().and_then(takes_next) else {
-            // This word is not a flag of `manager`, so the leading flags end here.
+            // The leading flags end here.
             arranged.push(word);
             break;
         };

@@ -49,6 +49,8 @@ impl Cleanup {
     /// remains.
     pub(super) fn run(self) -> anyhow::Result<()> {
         logging::init(logging::Format::default(), Some("warn"))?;
+
+        // A cleanup Pod of an interrupted `kube-vip uninstall` may start much later, and must then do nothing.
         check_expiry()?;
 
         let dir = crate::linux::run_dir();

@@ -178,7 +178,8 @@ fn parse_packet(protocol: Protocol, client: &str, vip: &str) -> anyhow::Result<P
         !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback(),
         "invalid client address {ip}: expected the source address of the client's packets"
     );
-    Ok(Packet { protocol, client, destination, goes_on: false })
+    let is_established = false;
+    Ok(Packet { protocol, client, destination, goes_on: is_established })
 }
 
 /// Parses `IP:PORT`, or a bare IP for ICMP.
@@ -215,11 +216,13 @@ pub(super) fn ensure_ebpf(status: &Status) -> anyhow::Result<()> {
     }
 }
 
-/// Converts the error of loading a dry run. If the agent runs another build than this command, the error is replaced
-/// with advice to use the agent's own binary.
+/// Converts a failure to load the eBPF programs for a dry run. If the agent runs another build than this command, the
+/// error is replaced with advice to use the agent's own binary.
 fn explain_build_mismatch(error: DryRunError, status: &Status) -> anyhow::Error {
     let Status { version: agent_version, pid, .. } = status;
     let own_version = version::FULL;
+
+    // `Other` means that the agent has other eBPF programs than this binary.
     let programs_differ = matches!(error, DryRunError::Other);
 
     if programs_differ || agent_version != own_version {

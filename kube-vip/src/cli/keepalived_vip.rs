@@ -130,6 +130,8 @@ impl KeepalivedVip {
             manager.kubernetes.address = Some(address);
         }
 
+        // Without a bpffs in which to pin eBPF objects, the agent may need `CAP_SYS_ADMIN` besides the narrower
+        // capabilities.
         let keep_sys_admin = !can_pin();
         privileges::drop_unneeded(keep_sys_admin);
         runtime::run(agent::run_keepalived_vip(manager, options))

@@ -107,9 +107,12 @@ fn text(quorum: &QuorumStatus) -> String {
         write_host(&mut text, host, width);
     }
 
+    // Strangers are either in the local configuration or in the quorum, but not in both.
     for host in &quorum.strangers {
         let _ = writeln!(text, "{host:width$}  membership differs from this host's configuration");
     }
+
+    // This error keeps this host out of the quorum.
     if let Some(error) = &quorum.trouble {
         let _ = writeln!(text, "{error}");
     }

@@ -158,11 +158,16 @@ impl Start {
 ///
 /// A witness, which only votes, needs none. The file's `privilegedCommands` need all, unless a separate helper process
 /// runs them; the path of its socket is then stored for later requests.
+///
+/// Without a bpffs in which to pin eBPF objects, the agent may need `CAP_SYS_ADMIN` besides the narrower capabilities.
 fn drop_privileges(config: &Config) {
     if config.election.witness().is_some() {
         privileges::drop_all();
     } else if !config.features.host.has_privileged_commands {
         let keep_sys_admin = !can_pin();
+
+        // Without a helper, commands inherit this process's capabilities. `killall -0` needs `CAP_KILL` to check other
+        // users' processes.
         privileges::drop_unneeded_except_kill(keep_sys_admin);
     } else if let Some(socket) = std::env::var_os(helper::SOCKET_VARIABLE) {
         let _ = helper::SOCKET.set(socket.into());

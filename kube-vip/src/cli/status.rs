@@ -131,7 +131,13 @@ impl StatusCommand {
         }
 
         let servers = status::fetch_servers(dir, instance, &brief.status);
-        Ok(status::render_brief(&brief.status, brief.omitted, warnings.as_deref(), &servers, style))
+        Ok(status::render_status(
+            &brief.status,
+            brief.omitted,
+            warnings.as_deref(),
+            &servers,
+            style,
+        ))
     }
 
     /// Renders the status of each selected instance. With `--service`, the instances that lack that Service are left

@@ -53,12 +53,13 @@ pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
 /// Removes an instance's eBPF programs, maps, pins, routes, addresses, sockets and saved state.
 ///
 /// # Errors
-/// The agent is running; nothing is removed then. Removal errors are returned in [`Cleaned::failed`].
+/// The agent is running; nothing is removed then. Or the interfaces or files cannot be listed, which ends the cleanup
+/// early. Removal errors are returned in [`Cleaned::failed`].
 pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     let lock = lock_stopped_instance(run_dir, instance)?;
     let mut cleaned = Cleaned { instance: instance.to_owned(), ..Cleaned::default() };
 
-    // Remove routes first, so that traffic stops arriving.
+    // First remove the routes that the agent has left in a kernel routing table, so that traffic stops arriving.
     match table::remove_left(run_dir, instance).await {
         Ok(removed) => cleaned.removed.extend(removed),
         Err(error) => cleaned.failed.push(error.to_string()),
@@ -81,7 +82,7 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     // The nftables rules block VIPs that this host does not own, so they too are removed after the addresses.
     remove_rules(instance, &mut cleaned);
 
-    // Undo the changes to sysctls and to the reserved ports.
+    // `close` restores the sysctls that the agent has changed, and `release` its reserved ports.
     cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
     cleaned.removed.extend(dataplane::PortReservation::new(run_dir, instance).release());
 

@@ -41,7 +41,7 @@ pub(crate) struct Examination {
     verdicts: Arc<Verdicts>,
     ports: Vec<Port>,
     /// The backends that this host has probed in place of their own, each with a finding if the probe failed.
-    remote_probes: BTreeMap<(Port, SocketAddr), Option<Condition>>,
+    direct_probes: BTreeMap<(Port, SocketAddr), Option<Condition>>,
     /// Who has answered for each address of another host that this one could ask for.
     vip_answers: BTreeMap<IpAddr, Option<Mac>>,
 }
@@ -84,7 +84,7 @@ pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Resul
     }
 
     // Add the failures among the backends that no agent has probed, and that this host has connected to instead.
-    found.extend(examination.remote_probes.into_values().flatten());
+    found.extend(examination.direct_probes.into_values().flatten());
     Ok(found)
 }
 
@@ -126,28 +126,32 @@ fn proxy_steps(status: &Status, proxy: &ProxyStatus) -> Vec<Step> {
 impl Examination {
     /// Runs three kinds of probes for `ports` at the same time. Each agent probes the backends that it is responsible
     /// for. This host probes the backends that no agent covers. It also checks by ARP or NDP that the VIPs of other
-    /// hosts are answered.
+    /// hosts are answered. `subject` describes this host, and `running` its agent.
     async fn run(
         subject: &Subject,
         running: &Running,
         mut ports: Vec<Port>,
     ) -> anyhow::Result<Self> {
+        // An address that exists only for egress has a placeholder port, behind which nothing listens.
         ports.retain(|port| !is_egress_placeholder(subject, *port));
         ports.truncate(MAX_TARGETS);
 
         let inputs = running.connections.inputs();
-        let Probers { peers, remote_backends } = Probers::of(&ports, &inputs, running);
+        let Probers { peers, agentless_backends } = Probers::assign(&ports, &inputs, running);
 
         let segments = segments_of_peer_vips(subject, running, &ports);
         let peer_vips = Vec::from_iter(segments.keys().copied());
-        let pending_remote_probes: Vec<_> = remote_backends
+        let pending_direct_probes: Vec<_> = agentless_backends
             .iter()
             .map(|(port, backend)| probe_remotely(&inputs, *port, *backend))
             .collect();
 
-        let (verdicts, remote_findings, neighbour_replies) = tokio::join!(
+        let (verdicts, direct_findings, neighbour_replies) = tokio::join!(
+            // The agents' probes.
             running.connections.examine(ports.clone(), peers),
-            join_all(pending_remote_probes),
+            // This host's direct connections to the other backends.
+            join_all(pending_direct_probes),
+            // The ARP and NDP probes.
             spawn_blocking(move || duplicates::probe_all(&segments)),
         );
 
@@ -158,11 +162,11 @@ impl Examination {
             vip_answers.insert(vip, macs_by_vip.get(&vip).copied());
         }
 
-        let mut remote_probes = BTreeMap::new();
-        for ((port, backend), finding) in remote_backends.iter().zip(remote_findings) {
-            remote_probes.insert((*port, backend.address), finding);
+        let mut direct_probes = BTreeMap::new();
+        for ((port, backend), finding) in agentless_backends.iter().zip(direct_findings) {
+            direct_probes.insert((*port, backend.address), finding);
         }
-        Ok(Self { inputs, verdicts, ports, remote_probes, vip_answers })
+        Ok(Self { inputs, verdicts, ports, direct_probes, vip_answers })
     }
 
     /// Probes the addresses and ports of one Service or load balancer. Also returns other hosts that answer for them.
@@ -291,7 +295,7 @@ impl Examination {
         for backend in self.inputs.backends(port).into_values() {
             match self.verdicts.verdict(port, backend.address) {
                 Some(verdict) => self.add_verdict(&mut results, port, &backend, verdict),
-                None => self.add_remote_probe(&mut results, port, &backend),
+                None => self.add_direct_probe(&mut results, port, &backend),
             }
         }
 
@@ -318,7 +322,8 @@ impl Examination {
         verdict: &Verdict,
     ) {
         let label = self.label(port, backend);
-        // A "backend" that only stands for a host's NAT rules has no steps before the firewall.
+        // `Route::Proxy` marks a placeholder backend for the NAT rules of kube-proxy or nftables. It has no steps
+        // before the firewall.
         let first_step =
             if backend.route == Route::Proxy { FIREWALL_STEP } else { FORWARDING_STEP };
         let stopped_at = first_step_not_passed(port, backend, verdict);
@@ -331,7 +336,8 @@ impl Examination {
             }
         }
 
-        // Replies are never traced for UDP, so that is not worth mentioning.
+        // The reply is the last step, so its index is also the number of the other steps. Replies are never traced for
+        // UDP, so that is not worth mentioning.
         let traceable_steps = if port.is_udp() { REPLY_STEP } else { HOST_STEPS.len() };
         if let Some(finding) = self.finding(port, backend.address) {
             // A backend that has passed every step can still have a finding, which goes under the last step.
@@ -342,15 +348,16 @@ impl Examination {
     }
 
     /// Adds a backend that no agent has probed to `results`. If this host has connected to it instead, that tells only
-    /// whether it listens.
-    fn add_remote_probe(&self, results: &mut PortResults, port: Port, backend: &Backend) {
+    /// whether it listens. The rest of its path is then listed as not traced.
+    fn add_direct_probe(&self, results: &mut PortResults, port: Port, backend: &Backend) {
         let label = self.label(port, backend);
-        let Some(failure) = self.remote_probes.get(&(port, backend.address)) else {
+        let Some(outcome) = self.direct_probes.get(&(port, backend.address)) else {
             results.unprobed.push(label);
             return;
         };
 
-        if let Some(finding) = failure {
+        // A probe without a finding has succeeded.
+        if let Some(finding) = outcome {
             results.add_finding(LISTENER_STEP, finding.clone());
         } else {
             results.add_passed(LISTENER_STEP, label.clone());
@@ -426,33 +433,36 @@ struct Probers {
     /// The peers whose agents probe their own backends.
     peers: BTreeSet<String>,
     /// The backends that no agent probes, so that this host does it remotely.
-    remote_backends: Vec<(Port, Backend)>,
+    agentless_backends: Vec<(Port, Backend)>,
 }
 
 impl Probers {
-    /// Decides who probes each backend of `ports`, apart from those that this host's agent probes anyway.
-    fn of(ports: &[Port], inputs: &Inputs, running: &Running) -> Self {
+    /// Decides who probes each backend of `ports`, apart from those that this host's agent probes anyway. Returns the
+    /// `peers` to ask, and the `agentless_backends` to which this host must connect itself.
+    fn assign(ports: &[Port], inputs: &Inputs, running: &Running) -> Self {
         let mut peers = BTreeSet::new();
-        let mut remote_backends = Vec::new();
+        let mut agentless_backends = Vec::new();
         for port in ports {
             for backend in inputs.backends(*port).into_values() {
                 let prober = inputs.prober(*port, &backend);
-                if running.peers.contains(prober) {
+                let is_connected_peer = running.peers.contains(prober);
+                if is_connected_peer {
                     peers.insert(prober.to_owned());
                     continue;
                 }
 
-                // No agent can be asked on the responsible host, so this host connects to the backend itself. That is
-                // pointless if the "backend" only stands for that host's NAT rules.
+                // The responsible host is either this one, whose agent probes the backend anyway, or has no agent to
+                // ask. In the latter case this host connects to the backend, unless that is only a placeholder for NAT
+                // rules.
                 let is_on_other_host = prober != inputs.host();
                 let stands_for_nat_rules = backend.route == Route::Proxy;
                 if is_on_other_host && !stands_for_nat_rules {
-                    remote_backends.push((*port, backend));
+                    agentless_backends.push((*port, backend));
                 }
             }
         }
-        remote_backends.truncate(MAX_TARGETS);
-        Self { peers, remote_backends }
+        agentless_backends.truncate(MAX_TARGETS);
+        Self { peers, agentless_backends }
     }
 }
 
@@ -543,6 +553,8 @@ fn service_steps(status: &Status) -> Vec<Step> {
 /// number of steps if it has passed all.
 fn first_step_not_passed(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
     let all_passed = HOST_STEPS.len();
+
+    // `Route::Proxy` marks a placeholder backend for the NAT rules of kube-proxy or nftables.
     let stands_for_nat_rules = backend.route == Route::Proxy;
 
     match verdict {
@@ -551,6 +563,7 @@ fn first_step_not_passed(port: Port, backend: &Backend, verdict: &Verdict) -> us
         // Replies are not traced for UDP or through NAT rules.
         Verdict::Works if port.is_udp() || stands_for_nat_rules => REPLY_STEP,
         Verdict::OnLinkOnly(_) if port.is_udp() => REPLY_STEP,
+        // `OnLinkOnly` passes too, since replies do reach the clients on the link.
         Verdict::Works | Verdict::OnLinkOnly(_) => all_passed,
         Verdict::Restricted(fault) | Verdict::NeedsProxy(fault) | Verdict::Fails(fault) => {
             step_of_fault(fault)

@@ -193,9 +193,11 @@ pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Conditi
     let ifindexes_with_xdp = netlink::links_with_xdp().await?;
 
     let mut found = Vec::new();
-    for (name, link, hook) in uplinks(subject) {
-        let is_ours =
-            matches!(hook, XdpMode::Native | XdpMode::Generic) || Pins::has_xdp_link(link.index);
+    for (name, link, agents_xdp_mode) in uplinks(subject) {
+        // The program is kube-vip's if the running agent reports that it uses XDP here, or if an agent has pinned an
+        // XDP link.
+        let is_ours = matches!(agents_xdp_mode, XdpMode::Native | XdpMode::Generic)
+            || Pins::has_xdp_link(link.index);
         if ifindexes_with_xdp.contains(&link.index) && !is_ours {
             found.push(Code::ForeignProgram.condition(
                 name,

@@ -52,14 +52,17 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
     Ok(findings)
 }
 
-/// Finds the addresses of a node that lie in a pool. MetalLB gives such an address to a Service. kube-vip refuses to,
-/// unless the pool is declared to consist of node addresses, so a Service that has one would lose it.
+/// Warns of each address of `node` that lies in a pool.
+///
+/// MetalLB gives such an address to a Service, but kube-vip does so only from a pool that is declared to hold node
+/// addresses. The Service would thus lose its address in a migration.
 fn node_addresses(policy: &Policy, node: &Value) -> Vec<Condition> {
     let mut findings = Vec::new();
     for entry in items(&node["status"]["addresses"]) {
         let Ok(address) = text(&entry["address"]).parse::<IpAddr>() else { continue };
         let Some((pool, _)) = policy.pool_of(address) else { continue };
 
+        // Such a pool lists the ports that Services may use on the node's address. These are no Kubernetes NodePorts.
         let pool_allows_node_addresses = policy.node_ports(address).is_some();
         if !pool_allows_node_addresses {
             let node = text(&node["metadata"]["name"]);

@@ -139,11 +139,12 @@ impl Packet {
         const SYN: u8 = 2;
         const ACK: u8 = 16;
 
+        let is_established = self.goes_on;
         let mut header = self.port_fields();
         header.put_u32(0); // Sequence number
         header.put_u32(0); // Acknowledgement number
         header.put_u8(0x50); // Data offset: five words
-        header.put_u8(if self.goes_on { ACK } else { SYN });
+        header.put_u8(if is_established { ACK } else { SYN });
         header.put_u16(u16::MAX); // Window
         header.put_u16(0); // Checksum
         header.put_u16(0); // Urgent pointer

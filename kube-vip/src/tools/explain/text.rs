@@ -45,7 +45,7 @@ impl Explanation {
 
     /// The text of the `owner` line: which host answers for the packet's destination address.
     fn owner(&self) -> String {
-        let vip = self.destination.ip();
+        let destination = self.destination.ip();
         match &self.owner {
             Some(Owner { everyone: true, .. }) => "any node, by the router's choice".to_owned(),
             Some(Owner { here: true, remaining_ms, .. }) => {
@@ -56,9 +56,12 @@ impl Explanation {
             Some(Owner { host: Some(host), .. }) => {
                 format!("{host}; a packet that still reaches this host is handled as follows")
             }
-            Some(_) => format!("unknown: this host does not answer for {vip}"),
-            None if self.frontend.is_some() => format!("{}: {vip} is its own address", self.host),
-            None => format!("none: {vip} is not a VIP of this agent"),
+            Some(_) => format!("unknown: this host does not answer for {destination}"),
+            // Only VIPs have an `Owner`. Any other balanced address belongs to the host itself.
+            None if self.frontend.is_some() => {
+                format!("{}: {destination} is its own address", self.host)
+            }
+            None => format!("none: {destination} is not a VIP of this agent"),
         }
     }
 
@@ -83,6 +86,9 @@ impl Explanation {
     /// it. `None` if the packet has no frontend.
     fn slot(&self) -> Option<String> {
         let frontend = self.frontend.as_ref()?;
+
+        // Only a VIP has an owner. At one of the host's own addresses, a real server may listen on the frontend's
+        // address.
         let is_vip = self.owner.is_some();
         let target = match &frontend.backend {
             // A port that is left to kube-proxy has its own address as the backend.
@@ -94,7 +100,8 @@ impl Explanation {
             None => "no backend is ready".to_owned(),
         };
 
-        let affinity = if frontend.stays { " (session affinity)" } else { "" };
+        let has_affinity = frontend.stays;
+        let affinity = if has_affinity { " (session affinity)" } else { "" };
         Some(format!("{}: {target}{affinity}", frontend.slot))
     }
 
@@ -173,7 +180,8 @@ impl Explanation {
     /// Describes how the backend's replies reach the client, if that is known.
     fn replies(&self) -> Option<String> {
         let vip = self.destination;
-        match &self.way {
+        let decision = &self.way;
+        match decision {
             Decision::Delivered { .. } => {
                 Some(format!("sent directly to the client (DSR) from {vip}"))
             }
@@ -182,6 +190,8 @@ impl Explanation {
                 source.ip()
             )),
             Decision::Forwarded { host, .. } => {
+                // The reply is direct if the packet goes to the backend's own host, and no NAT is involved. Otherwise
+                // the other host decides, which is not known here.
                 let backend = self.frontend.as_ref()?.backend.as_ref()?;
                 let is_direct = backend.host == *host && backend.way != Some(BackendPath::Nat);
                 is_direct.then(|| format!("sent directly to the client (DSR) from {vip}"))

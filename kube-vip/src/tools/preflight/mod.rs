@@ -16,7 +16,9 @@ use serde_json::Value;
 pub(crate) use self::report::Report;
 use super::doctor;
 use crate::settings::{self, Manager, ManagerOptions, Takeover};
-use crate::sources::kubernetes::balancers::{BalancerPrediction, Identity, predict_other_balancers};
+use crate::sources::kubernetes::balancers::{
+    BalancerPrediction, Identity, predict_other_balancers,
+};
 use crate::status::{Code, Condition, Severity};
 
 /// The installation to examine.
@@ -58,7 +60,8 @@ impl Subject<'_> {
     }
 }
 
-/// Reads the cluster, and reports what installing `proposal` would do to it.
+/// Reads the cluster, and reports what installing `proposal` would do to it. `proposal.manager` has the agents'
+/// settings.
 pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<Report> {
     // An agent would keep its Lease in the namespace of its Pod, which it learns from its service account.
     let namespace = proposal.namespace().to_owned();
@@ -66,18 +69,20 @@ pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<R
         services.lease.fallback_namespace = namespace;
     }
 
-    let subject = read_cluster(&proposal, server).await?;
-    let prediction = predict_balancers(&subject).await?;
+    let cluster = read_cluster(&proposal, server).await?;
+    let prediction = predict_balancers(&cluster).await?;
 
     let mut report = Report::new(&prediction, &proposal.manager);
-    let address_pools = pools::policy(&subject);
-    services::check(&subject, &prediction, &address_pools, &mut report).await?;
-    pools::check(&subject, &address_pools, &mut report).await?;
-    objects::check(&subject, &mut report).await?;
-    environment::check(&subject, &mut report).await?;
-    if let Some(namespace) = &subject.service_settings.metallb {
-        let is_running = false;
-        report.findings.extend(doctor::metallb::check(namespace, server, is_running).await?);
+    let address_pools = pools::policy(&cluster);
+    services::check(&cluster, &prediction, &address_pools, &mut report).await?;
+    pools::check(&cluster, &address_pools, &mut report).await?;
+    objects::check(&cluster, &mut report).await?;
+    environment::check(&cluster, &mut report).await?;
+    if let Some(namespace) = &cluster.service_settings.metallb {
+        let is_kube_vip_running = false;
+        report
+            .findings
+            .extend(doctor::metallb::check(namespace, server, is_kube_vip_running).await?);
     }
 
     report.findings.sort();

@@ -12,7 +12,7 @@ use crate::settings::{self, Manager, Words};
 use crate::sources::kubernetes::balancers::is_own_manifest;
 use crate::status::{Condition, Severity};
 
-const RENAME: &str = "give this installation a name of its own with --installation";
+const RENAME_REMEDY: &str = "give this installation a name of its own with --installation";
 
 /// Reports conflicts with other agents, and what applying would do to each object of the manifest.
 pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<()> {
@@ -118,12 +118,12 @@ fn foreign_object(document: &Value, existing: &Value, is_upgrade: bool) -> Optio
     let helm_release = existing["metadata"]["annotations"]["meta.helm.sh/release-name"].as_str();
     if let Some(release) = helm_release {
         let message = format!("{object} belongs to the Helm release {release}");
-        let remedy = format!("use `helm upgrade`, or {RENAME}");
+        let remedy = format!("use `helm upgrade`, or {RENAME_REMEDY}");
         return Some(conflict(&object, message, &remedy).error_if(!is_upgrade));
     }
     if document["kind"] == "DaemonSet" && !is_upgrade {
         let message = format!("{object} runs another program, and would be replaced");
-        return Some(conflict(&object, message, RENAME));
+        return Some(conflict(&object, message, RENAME_REMEDY));
     }
 
     if let Some(message) = leftover_cleanup_warning(existing) {
@@ -155,11 +155,13 @@ fn lost_keys(
         return Some(finding.with_severity(Severity::Warning));
     }
 
+    // Any other key is taken for kube-vip-cloud-provider's, which uses such a ConfigMap too. Installing may erase the
+    // keys, and uninstalling deletes the ConfigMap. In an upgrade, kube-vip shares it already, so this is no error.
     let message = format!(
         "{object} has keys of kube-vip-cloud-provider ({keys}); installing can erase them, and \
          uninstalling deletes it"
     );
-    Some(conflict(object, message, RENAME).error_if(!is_upgrade))
+    Some(conflict(object, message, RENAME_REMEDY).error_if(!is_upgrade))
 }
 
 fn agent_container(daemon_set: &Value) -> Option<&Value> {
@@ -198,5 +200,5 @@ fn shared_resource(own: &Manager, daemon_set: &str, container: &Value) -> Option
     };
 
     let message = format!("the DaemonSet {daemon_set} already uses {resource} on its nodes");
-    Some(conflict(daemon_set, message, RENAME))
+    Some(conflict(daemon_set, message, RENAME_REMEDY))
 }

@@ -22,6 +22,9 @@ use crate::tools::doctor::network_policies::NetworkPolicies;
 
 /// Adds each Service to the report, with whether the agents would serve, refuse or leave it. Also reports Services
 /// whose address would change, pools that contain reserved addresses, and NetworkPolicies that would block clients.
+///
+/// `subject` has the cluster's raw objects, and the proposed installation. `prediction` says how a new agent would
+/// treat the Services beside other load balancers.
 pub(super) async fn check(
     subject: &Subject<'_>,
     prediction: &BalancerPrediction,
@@ -29,7 +32,7 @@ pub(super) async fn check(
     report: &mut Report,
 ) -> Result<()> {
     let Subject { server, proposal, nodes, .. } = subject;
-    let own_names = own_services(subject, prediction);
+    let served_names = services_to_serve(subject, prediction);
 
     // Find out which Services the agents would refuse, and which addresses belong to nodes or the control plane.
     let admitted =
@@ -39,9 +42,10 @@ pub(super) async fn check(
     let allocation = if subject.service_settings.metallb.is_some() {
         Preview::default()
     } else {
-        preview(&subject.services, &own_names, policy, &admitted.reserved)
+        preview(&subject.services, &served_names, policy, &admitted.reserved)
     };
 
+    // Parse the raw Service objects, so that those which the agents would leave are listed too.
     for (name, service) in survey::services(&subject.services).iter() {
         let (action, reason) = match reason_to_leave(subject, prediction, name) {
             Some(reason) => (ServiceAction::Leave, reason),
@@ -49,7 +53,7 @@ pub(super) async fn check(
         };
 
         if let Some(new_addresses) = allocation.addresses.get(name)
-            && own_names.contains(name)
+            && served_names.contains(name)
         {
             report.findings.extend(address_change(name, service, new_addresses));
         }
@@ -61,22 +65,26 @@ pub(super) async fn check(
     for address in admitted.reserved {
         super::pools::check_reserved(policy, address, report);
     }
-    check_network_policies(subject, prediction, &own_names, report).await
+    check_network_policies(subject, prediction, &served_names, report).await
 }
 
 /// The names of the Services that the agents would not leave to others.
-fn own_services(subject: &Subject<'_>, prediction: &BalancerPrediction) -> BTreeSet<Name> {
-    let mut own_names = BTreeSet::new();
+fn services_to_serve(subject: &Subject<'_>, prediction: &BalancerPrediction) -> BTreeSet<Name> {
+    let mut served_names = BTreeSet::new();
     for name in prediction.services.keys() {
         if reason_to_leave(subject, prediction, name).is_none() {
-            own_names.insert(name.clone());
+            served_names.insert(name.clone());
         }
     }
-    own_names
+    served_names
 }
 
 /// Why the agents would not serve a Service; `None` if it would be theirs.
-fn reason_to_leave(subject: &Subject<'_>, prediction: &BalancerPrediction, name: &Name) -> Option<String> {
+fn reason_to_leave(
+    subject: &Subject<'_>,
+    prediction: &BalancerPrediction,
+    name: &Name,
+) -> Option<String> {
     let Some(service) = prediction.services.get(name) else {
         return Some("it is outside svc_namespace".to_owned());
     };
@@ -157,11 +165,11 @@ fn address_change(name: &Name, service: &Service, new: &[IpAddr]) -> Option<Cond
 /// Reports the NetworkPolicies that would block clients once the Pods see their addresses.
 ///
 /// That is an error if it would break a Service that works now: another load balancer serves it, and kube-vip would
-/// take it over. Otherwise it is a warning. `own_names` are the Services that kube-vip would not leave to others.
+/// take it over. Otherwise it is a warning. `served_names` are the Services that kube-vip would serve from the start.
 async fn check_network_policies(
     subject: &Subject<'_>,
     prediction: &BalancerPrediction,
-    own_names: &BTreeSet<Name>,
+    served_names: &BTreeSet<Name>,
     report: &mut Report,
 ) -> Result<()> {
     let all_namespaces = "";
@@ -182,8 +190,10 @@ async fn check_network_policies(
             .with_context(|| format!("failed to list the Pods of {}", name_of(object)))?;
         let Some(mut finding) = finding else { continue };
 
-        let would_be_served = own_names.contains(&name) || subject.takes_over();
+        // If the installation is meant to replace the other load balancers, it takes their Services too.
+        let would_be_served = served_names.contains(&name) || subject.takes_over();
         if !would_be_served {
+            // This installation leaves the Service alone, so the problem would arise only in a later takeover.
             finding.message.push_str(" after a takeover");
         }
 
