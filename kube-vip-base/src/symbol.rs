@@ -102,6 +102,8 @@ impl Symbol {
         // The quota is taken out of its map for a while, so that the interner can be changed too.
         let mut interner = interner_mut();
         let mut quota = interner.quotas.remove(namespace).unwrap_or_default();
+
+        // Node names are exempt from the quota, but some may have been charged before their Node was known.
         if quota.is_full() {
             quota.refund_node_names(&interner.nodes);
         }

@@ -59,8 +59,8 @@ impl Brief {
 /// Shortens the list of Services for a summarised table. Also returns the number of table rows that the omitted
 /// Services would have.
 ///
-/// Besides the first Services, it keeps one for each of the first `vips`, because `kubectl vip` shows a Service beside
-/// each of those, and a few for each kind of problem.
+/// It keeps the first Services, and some for each kind of problem. It also keeps one Service for each of the first
+/// [`SUMMARY_ROWS`] `vips`, because `kubectl vip` shows it beside that VIP.
 async fn select_services(
     services: Parts<ServiceStatus>,
     vips: &[VipStatus],
@@ -68,7 +68,8 @@ async fn select_services(
     let mut vips_without_service: BTreeSet<_> =
         vips.iter().take(SUMMARY_ROWS).map(|vip| vip.address).collect();
 
-    // The closure names a group for each Service that is worth keeping. A few of each group are kept.
+    // The closure names a group for each Service that is worth keeping. Up to `SUMMARY_ROWS` of each group are kept,
+    // which is enough for those VIPs.
     shorten_list(services, count_service_rows, |service| {
         let mut is_first_with_vip = false;
         for address in &service.addresses {
@@ -158,7 +159,7 @@ mod tests {
 
     use super::super::host::ServerReport;
     use super::super::model::tests::example;
-    use super::super::table::{render, render_brief};
+    use super::super::table::{render, render_status};
     use super::super::{Code, HOST, ServiceProblem, Style};
     use super::*;
 
@@ -175,7 +176,7 @@ mod tests {
         let warnings = ["no link", "a rule"].map(String::from).into();
         let status = Status { warnings, ..example() };
 
-        let printed = render_brief(
+        let printed = render_status(
             &status,
             Omitted::default(),
             Some(&conditions),
@@ -208,7 +209,7 @@ mod tests {
         let Brief { status, omitted } = Brief::of(long).await;
         assert!(status.services.len() < 300 && status.frontends.len() < 300);
         let printed =
-            render_brief(&status, omitted, None, &ServerReport::default(), Style::default());
+            render_status(&status, omitted, None, &ServerReport::default(), Style::default());
         assert!(printed.contains("Rare"), "{printed}");
         assert_eq!(printed, render(&whole, Style::default()));
     }

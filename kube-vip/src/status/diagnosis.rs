@@ -175,9 +175,12 @@ fn diagnose_peers(status: &Status) -> Vec<Condition> {
 }
 
 /// Finds the problems of flow replication: peers whose agent this host cannot connect to, and a failure of replication
-/// as a whole. A peer is skipped if its path is already reported as down, and all peers are skipped with a Raft quorum.
+/// as a whole. A peer is skipped if its path is already reported as down. Under a Raft quorum, no peer is reported
+/// here, because replication uses the quorum's connections.
 fn diagnose_replication(status: &Status) -> Vec<Condition> {
     let Some(replication) = &status.replication else { return Vec::new() };
+
+    // A peer's `reason` says why this host cannot forward to it.
     let peers_without_path = status.peers.iter().filter(|peer| peer.reason.is_some());
     let already_reported: BTreeSet<_> = peers_without_path.map(|peer| &peer.id).collect();
 
@@ -194,6 +197,7 @@ fn diagnose_replication(status: &Status) -> Vec<Condition> {
         found.push(Code::PeerUnreachable.condition(id, message, remedy));
     }
 
+    // `trouble` is the error of replication as a whole.
     if let Some(error) = &replication.trouble {
         found.push(Code::ReplicationFailed.about(HOST, error));
     }
@@ -371,7 +375,7 @@ pub(crate) fn unhealthy(frontend: &FrontendStatus) -> Vec<Condition> {
 /// Why a backend gets no connections or fails its health check, as a condition's code and text. Returns `None` if it
 /// works, or if only a connection probe has found a failure, which is reported separately.
 fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
-    // `cause` is set if the backend is not ready for another reason than a connection probe.
+    // `cause` is the code that belongs to the text in `reason`. It is unset if a connection probe is what has failed.
     if let Some(code) = backend.connections.cause
         && let Some(reason) = &backend.reason
     {
@@ -384,7 +388,8 @@ fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
         return Some((Code::BackendUnhealthy, health.error.as_deref()?));
     }
 
-    // `agreed` is the health verdict that the hosts share.
+    // `agreed` is the health verdict that the hosts share. If this host's last check has failed too, the backend is not
+    // simply "up here".
     let is_down_elsewhere = backend.agreed == Some(false);
     if is_down_elsewhere && health.error.is_none() {
         return Some((Code::BackendDownElsewhere, "up here, but down on other hosts"));

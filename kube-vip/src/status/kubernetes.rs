@@ -83,10 +83,12 @@ impl OutageStatus {
     pub(crate) fn effect(&self) -> Option<&'static str> {
         Some(match self.rule? {
             OutageRule::Alone => "addresses are kept (no other agent)",
-            // A `reason` says why the protection is weaker than the settings allow.
+            // Under `Link`, agents take over from an owner that is silent on the addresses' link. A `reason` means that
+            // some node does not answer pings, which slows that detection down.
             OutageRule::Link if self.reason.is_some() => {
                 "addresses are kept, but failover takes 4 s"
             }
+            // Some Leases have a failover delay of their own, so no single time applies.
             OutageRule::Link if !self.failover_delays.is_empty() => {
                 "addresses are kept, and fail over"
             }

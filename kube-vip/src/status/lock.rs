@@ -287,8 +287,9 @@ impl Lock {
                     return Ok(Ok(file));
                 }
                 Err(TryLockError::WouldBlock) => {
-                    // An unprivileged process may have locked the file while it was world-readable. Only root may
-                    // block startup, so such a file is replaced.
+                    // An unprivileged process may have locked the file while it was world-readable. `is_held_by_others`
+                    // detects a holder that cannot be an agent, such as one that is not root. It must not block
+                    // startup, so the file is replaced.
                     let is_held_by_non_agent =
                         run_dir::is_held_by_others(&file) && is_file_at(&file, path);
                     if !is_held_by_non_agent {

@@ -72,6 +72,6 @@ pub use socket::{AgentSocket, SocketError};
 pub use stale_files::{left_instances, remove_left};
 pub use stream::{LongStatus, Parts};
 pub use table::render;
-pub(crate) use table::render_brief;
+pub(crate) use table::render_status;
 pub use ui::Overview;
 pub use vrrp::{TrackerStatus, VrrpStatus};

@@ -107,16 +107,17 @@ impl ConnectionEvents {
     ) -> Option<Event> {
         let Failure { port, reason, note, is_local } = failure;
         let service = inputs.service(port)?;
-        let period = self.record_failure(&service.uid, reason, now);
+        let ongoing_failure = self.record_failure(&service.uid, reason, now);
 
-        // One node sends a Service's events, except for a failure that only this node knows of.
+        // The plan's `news` lists the Services whose events this node sends. Another node sends one only for a failure
+        // that is known to it alone (`is_local`).
         let services_to_report = &desired.news;
         let is_reporter = is_local || services_to_report.contains_key(&service.name);
-        if !is_reporter || !period.is_event_due(now) {
+        if !is_reporter || !ongoing_failure.is_event_due(now) {
             return None;
         }
 
-        period.has_event = true;
+        ongoing_failure.has_event = true;
         let about = Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) };
         Some(Event { about, warning: true, reason, action: "Forward", note })
     }
@@ -179,12 +180,14 @@ fn all_failures<'a>(
 }
 
 /// Finds the Services and load balancers whose connections fail, or whose ports kube-vip cannot balance because of the
-/// host's firewall. Returns the most important failure of each, by name.
+/// host's firewall. Returns the most important failure of each, by name. None is marked `is_local`, so only the
+/// Service's reporting node sends its event.
 fn balancing_failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Failure> {
     let mut failures = BTreeMap::new();
 
     // These ports are left to kube-proxy, because a firewall rule would not work with kube-vip's balancing.
-    for (port, note) in inputs.left_for_firewall() {
+    let ports_left_to_proxy = inputs.left_for_firewall();
+    for (port, note) in ports_left_to_proxy {
         failures.entry(inputs.name(port)).or_insert(Failure {
             port,
             reason: Code::ProxyFallback.name(),
@@ -193,7 +196,7 @@ fn balancing_failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&
         });
     }
 
-    // Ports whose clients' connections fail matter more, so they overwrite the entries above.
+    // `alarms` has the ports whose clients' connections fail. These matter more, so they overwrite the entries above.
     let mut failing_ports = BTreeMap::<_, Vec<_>>::new();
     for (port, _needs_trace) in verdicts.alarms() {
         failing_ports.entry(inputs.name(port)).or_default().push(port);

@@ -55,7 +55,7 @@ impl EventState {
         mut emit: impl FnMut(Event) -> bool,
     ) {
         let vips = &desired.dataplane.vips;
-        // These are the Services for which this node is the one to emit events.
+        // The plan's `news` has the Services for which this node is the one to emit events.
         let services = &desired.news;
         let old_vips = std::mem::replace(&mut self.vips, vips.clone());
         let old_services = std::mem::replace(&mut self.services, services.clone());
@@ -65,6 +65,7 @@ impl EventState {
             emit(event);
         }
 
+        // Visit the Services that have changed, have problems, or have a VIP that this node has just taken.
         for name in self.affected_services(&old_services, &taken) {
             let old_service = old_services.get(&name);
             if let Some(service) = services.get(&name) {

@@ -21,14 +21,14 @@ use crate::text::words::{abridge, printable};
 
 /// Renders the status as tables.
 pub fn render(status: &Status, style: Style) -> String {
-    render_brief(status, Omitted::default(), None, &ServerReport::default(), style)
+    render_status(status, Omitted::default(), None, &ServerReport::default(), style)
 }
 
 /// Renders the whole output of `kube-vip status`: a header, the tables, and then warnings and notices.
 ///
 /// `omitted` counts the rows that the agent has left out of a large status. `conditions`, if known, replace the
 /// status's warnings, which are only texts without a severity.
-pub(crate) fn render_brief(
+pub(crate) fn render_status(
     status: &Status,
     omitted: Omitted,
     conditions: Option<&[Condition]>,
@@ -129,7 +129,8 @@ fn is_on_every_node(vip: &VipStatus) -> bool {
 }
 
 /// The cell that shows a VIP's state on this host. It is red if the host owns the VIP but does not have it on an
-/// interface, or the reverse. A routed VIP shows whether it is announced instead.
+/// interface, or the reverse, unless the VIP is deliberately left unassigned. A routed VIP shows whether it is
+/// announced instead.
 fn ownership_cell(vip: &VipStatus) -> Cell {
     if let Some(route) = &vip.route {
         return route.cell();
@@ -138,7 +139,8 @@ fn ownership_cell(vip: &VipStatus) -> Cell {
     let is_on_interface = vip.held;
     if vip.owned {
         // A host with very many VIPs serves some of them without assigning them to an interface.
-        if is_on_interface || vip.unassigned {
+        let is_deliberately_unassigned = vip.unassigned;
+        if is_on_interface || is_deliberately_unassigned {
             ready("owned")
         } else {
             not_ready("owned, not held")
