@@ -52,6 +52,8 @@ impl FluxProbe {
         let mut macvlan_parents = BTreeSet::new();
         for (name, link) in links.iter().filter(|(_, link)| may_answer(link, &uplinks)) {
             candidates.insert(name.clone(), link.mac);
+            // The parent of a macvlan uplink receives clients' ARP requests, but not our probes. So it is listed
+            // separately, and always counts as answering.
             let is_parent = uplinks
                 .iter()
                 .any(|uplink| uplink.kind == "macvlan" && uplink.parent == Some(link.index));

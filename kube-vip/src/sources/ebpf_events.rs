@@ -64,14 +64,16 @@ fn decode_or_log(record: &[u8]) -> Option<Notification> {
     match event.kind {
         ARP_CONFLICT => Some(address_conflict(&event, "ARP")),
         ND_CONFLICT => Some(address_conflict(&event, "neighbour discovery")),
+        // A client of a NAT connection has a new MAC address.
         CLIENT_ELSEWHERE => Some(Notification::ClientMoved(event.address.to_ip())),
+        // A backend has refused a connection, and the eBPF programs have kept that from the client.
         REFUSAL_WITHHELD => Some(Notification::Refusal),
         PORTS_EXHAUSTED => {
             log_exhaustion(&event);
             None
         }
         kind if kind & LOG_LINE != 0 => {
-            // The bits beside the flag hold the reason.
+            // The lower bits are a `Reason` code, which says what has happened to the packet.
             let reason = kind ^ LOG_LINE;
             let mac = Mac(event.mac.octets);
             info!(target: "kube_vip_ebpf::log", "reason {reason} from {mac} on interface {}", event.ifindex);

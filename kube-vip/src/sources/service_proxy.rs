@@ -12,10 +12,12 @@ use tokio::time::{sleep, timeout};
 use tracing::info;
 
 /// Where kube-proxy serves `/healthz`, unless its `healthzBindAddress` is set.
-const HEALTH: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 10256);
+const KUBE_PROXY_HEALTH_ADDRESS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 10256);
 
-/// The timeout of detection attempts, and the longest pause between them.
-const PERIOD: Duration = Duration::from_secs(5);
+/// The timeout of each connection attempt or lookup.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// After a boot, the proxy often starts just after the agent.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
@@ -62,32 +64,33 @@ async fn detect(server: &Access, saved: &Part<bool>) {
         }
 
         sleep(pause).await;
-        pause = PERIOD.min(pause + pause / 4);
+        pause = MAX_PAUSE.min(pause + pause / 4);
     }
 }
 
-/// Returns an address whose acceptance of a connection shows that a service proxy runs: kube-proxy's health port, or
-/// else the API server's cluster IP, which only a service proxy makes reachable.
+/// Detects a service proxy by connecting to two addresses, and returns the first that accepts. One is kube-proxy's
+/// health port. The other is the API server's cluster IP, which only a service proxy makes reachable.
 ///
 /// `cached_cluster_ip` is `None` until a lookup has completed, and `Some(None)` if that has found no cluster IP.
 async fn find_proxy_address(
     server: &Access,
     cached_cluster_ip: &mut Option<Option<SocketAddr>>,
 ) -> Option<SocketAddr> {
-    if accepts_connection(HEALTH).await {
-        return Some(HEALTH);
+    if accepts_connection(KUBE_PROXY_HEALTH_ADDRESS).await {
+        return Some(KUBE_PROXY_HEALTH_ADDRESS);
     }
 
     if cached_cluster_ip.is_none() {
-        *cached_cluster_ip = timeout(PERIOD, api_cluster_ip(server)).await.ok().flatten();
+        // The lookup gives a nested `Option` like the cache's. A failure or a timeout leaves `None`, to be retried.
+        *cached_cluster_ip = timeout(TIMEOUT, api_cluster_ip(server)).await.ok().flatten();
     }
     let cluster_ip = cached_cluster_ip.flatten()?;
     accepts_connection(cluster_ip).await.then_some(cluster_ip)
 }
 
-/// Whether a server at `address` accepts a TCP connection within [`PERIOD`].
+/// Whether a server at `address` accepts a TCP connection within [`TIMEOUT`].
 async fn accepts_connection(address: SocketAddr) -> bool {
-    let Ok(Ok(stream)) = timeout(PERIOD, TcpStream::connect(address)).await else { return false };
+    let Ok(Ok(stream)) = timeout(TIMEOUT, TcpStream::connect(address)).await else { return false };
     // If the ephemeral range includes the port, a socket can connect to itself (RFC 9293 §3.5, simultaneous open).
     stream.local_addr().is_ok_and(|local| local != address)
 }
@@ -102,7 +105,7 @@ mod tests {
     fn a_connection_to_itself_is_no_service_proxy() {
         in_namespace(|| async {
             sysctl("net/ipv4/ip_local_port_range", "10256 10256");
-            assert!(!accepts_connection(HEALTH).await);
+            assert!(!accepts_connection(KUBE_PROXY_HEALTH_ADDRESS).await);
         });
     }
 }

@@ -117,6 +117,8 @@ fn smallest_banned_network(routes: &[Route]) -> Option<IpNet> {
 
 /// Parses the payload of a netlink route message; `None` if the route says nothing about which networks this host can
 /// reach. `all_addresses` is `0.0.0.0/0` or `::/0`, according to the route's IP version.
+///
+/// A ban is a discarding route, such as a blackhole, that the administrator has added to shut out clients.
 fn parse(payload: &[u8], all_addresses: IpNet) -> Option<Route> {
     let mut header = NetlinkHeader::default();
     header.message_type = libc::RTM_NEWROUTE;
@@ -130,11 +132,9 @@ fn parse(payload: &[u8], all_addresses: IpNet) -> Option<Route> {
     // A default route has no destination attribute.
     let address = destination_address(&route).unwrap_or(all_addresses.addr());
     let destination = IpNet::new(address, route.header.destination_prefix_length).ok()?;
-    Some(Route {
-        destination,
-        counts_as_routed: counts_as_routed(&route.header, destination)?,
-        is_ban: is_ban(&route.header),
-    })
+    // This returns `None` for a type of route that is ignored, such as a local or multicast one.
+    let is_routed = counts_as_routed(&route.header, destination)?;
+    Some(Route { destination, counts_as_routed: is_routed, is_ban: is_ban(&route.header) })
 }
 
 fn destination_address(route: &RouteMessage) -> Option<IpAddr> {

@@ -66,7 +66,9 @@ pub(crate) async fn resolve_names(source: Source) -> Source {
 
 impl Resolver {
     /// Forwards the file's `changes` to `sender`, with the backends' DNS names resolved. Also sends the configuration
-    /// again whenever a lookup has a new result. Returns `None` once either channel has closed.
+    /// again whenever a lookup has a new result.
+    ///
+    /// Runs until either channel closes. The result is always `None`: it only lets `?` end the loop.
     async fn run(
         mut self,
         mut changes: mpsc::Receiver<Result<Change, ConfigError>>,
@@ -74,7 +76,8 @@ impl Resolver {
     ) -> Option<()> {
         let mut ticks = interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Set while the file is invalid, so that the error can be repeated after each new lookup result.
+        // Set while the file is invalid. Sending a configuration clears the error from the agent's status, so the error
+        // must then be sent again.
         let mut file_error = None;
 
         loop {
@@ -247,6 +250,7 @@ fn add_backends(
     for balancer in &mut config.load_balancers {
         let features = Arc::make_mut(&mut config.features);
         let Some(options) = features.host.balancers.get_mut(&balancer.name) else { continue };
+        // `on` yields the VIPs that serve this load balancer.
         let needs_ipv6 = !options.is_proxied && balancer.on(&config.vips).any(IpAddr::is_ipv6);
         let loopback_replacements = if options.is_proxied { None } else { Some(host_addresses) };
 

@@ -123,6 +123,7 @@ impl Watcher {
             return None;
         }
 
+        // The fingerprint is a hash of the content or, if the read has failed, the kind of error.
         let (fingerprint, content) = self.read_until_stable().await;
         let is_reported = self.last_reported.as_ref() == Some(&fingerprint);
 
@@ -132,7 +133,9 @@ impl Watcher {
             self.metadata = metadata.filter(|metadata| !metadata.was_just_changed());
         } else {
             // A new read error is reported only if it persists, because an editor may be about to recreate the file.
-            let is_new_failure = self.last_reported.is_some() && !is_reported;
+            // The first poll after startup or SIGHUP must give a result, so it reports the error at once.
+            let is_first_poll = self.last_reported.is_none();
+            let is_new_failure = !is_first_poll && !is_reported;
             if is_new_failure && self.read_failures + 1 < MAX_READ_FAILURES {
                 self.read_failures += 1;
                 return None;

@@ -69,7 +69,9 @@ impl<'a> RuleWarnings<'a> {
     /// Adds a warning for each firewall rule that some or all packets of a frontend (a VIP and port) bypass. Removes
     /// those rules from `unreported_rules`, so that each is reported only once.
     fn add_frontend(&mut self, check: &FrontendCheck<'_>, policy: &DeliveryPolicy) {
-        // kube-proxy would pass the connections to other nodes' Pods through this node's netfilter. kube-vip does not.
+        // Under kube-proxy, the connections to other nodes' Pods pass through this node's netfilter. Under kube-vip
+        // they skip it, so a rule applies only to the local Pods. That needs a warning if kube-proxy runs here, and the
+        // user has left the Service's datapath on automatic.
         let remote_traffic_skips_netfilter =
             policy.is_automatic_beside_proxy(check.frontend) && has_remote_backend(check.frontend);
 
@@ -110,11 +112,11 @@ impl<'a> RuleWarnings<'a> {
 }
 
 /// Adds one warning if this host bans the network `clients` with a route, such as a blackhole route, but those clients
-/// can still reach some Service.
+/// can still reach some Service. `balanced` lists the frontends (VIPs and ports) that kube-vip balances.
 ///
 /// The route drops only the replies that this node sends. Under kube-proxy, all replies pass through the node that has
 /// the VIP. With kube-vip, Pods on other nodes reply directly.
-pub(super) fn add_route_ban(
+pub(super) fn warn_of_bypassed_route(
     report: &mut Report,
     clients: IpNet,
     balanced: &Balanced,
@@ -131,6 +133,7 @@ pub(super) fn add_route_ban(
         // A user who has chosen the Service's datapath needs no warning.
         let has_default_datapath = policy.is_automatic_for_service(frontend);
         if has_default_datapath && has_remote_backend(frontend) {
+            // The warning says that the route "stops only the connections to this node's Pods".
             let route = format!("the route that bans {clients}");
             let warning = format_local_pods_only(&route, "stops", frontend);
             report.warnings.insert(("routes".to_owned(), *port), warning);
@@ -273,7 +276,8 @@ impl FrontendCheck<'_> {
     /// Such a rule works if the eBPF programs translate the VIP before the firewall sees the packet (the fast path). It
     /// fails if kube-vip leaves the translation to netfilter, because some other rule requires that.
     fn hidden_pod_address_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
-        // A user who has asked for netfilter needs no warning.
+        // Warn only if netfilter was chosen automatically, for a Service on a node with kube-proxy. A user who has
+        // asked for netfilter needs no warning.
         let has_fallen_back_to_netfilter =
             self.uses_netfilter && policy.is_automatic_beside_proxy(self.frontend);
         if !has_fallen_back_to_netfilter || !policy.needs_fast_path(rule, self.port, self.frontend)
@@ -296,21 +300,25 @@ impl FrontendCheck<'_> {
     /// Such a rule sees only the connections to this node's Pods, because the eBPF programs forward all others to their
     /// nodes before netfilter runs.
     fn local_pods_only_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
-        let sees_local_connections = match rule.position.stage {
+        let is_on_path_to_local_pods = match rule.position.stage {
             Stage::BeforeNat | Stage::AfterNat | Stage::Forward => true,
             Stage::Input => policy.has_host_network_pod(self.port, self.frontend),
             _ => false,
         };
 
+        // A rule can keep clients out in two ways. It can deny certain source addresses, at the VIP or at a backend.
+        // That counts only if no earlier rule accepts all translated connections.
         let bans_clients = rule.selector.bans_clients()
             && sees_translated_connections(rule)
             && (rule.matches(self.port) || self.matches_any_backend(rule));
+        // Or it can be written for this very VIP and port, and do something other than accept.
         let closes_port = !accepts(rule) && self.is_target_of(rule);
         let keeps_clients_out = bans_clients || closes_port;
-        if !sees_local_connections || !keeps_clients_out {
+        if !is_on_path_to_local_pods || !keeps_clients_out {
             return None;
         }
 
+        // The warning says that the rule "sees only the connections to this node's Pods".
         Some(format_local_pods_only(&describe_rule(rule), "sees", self.frontend))
     }
 
@@ -327,18 +335,21 @@ impl FrontendCheck<'_> {
         }
 
         let Some(range) = rule.selector.addresses().find(|range| range.contains(&vip)) else {
-            // The rule does not test the address. It counts if it runs where the destination is still the VIP, and
-            // would not match some backend's port.
+            // The rule does not test the address, so only the port can tie it to the frontend. It must run where the
+            // destination is still the VIP, and some backend must use a port that the rule does not match.
             return rule.sees_vip() && self.backends().iter().any(|backend| !rule.matches(backend));
         };
+        // A rule for a whole network around the VIP counts only if some backend lies outside that network.
         let names_only_vip = range.start() == range.end();
         names_only_vip || self.is_target_of_network_rule(rule)
     }
 
     /// Whether a firewall `rule` that names a whole network around this frontend's VIP appears to be written for the
-    /// VIP. It does if some backend's address is outside that network.
+    /// VIP. It does if some backend's address is outside that network: the rule then matches a packet while its
+    /// destination is the VIP, but no longer after its translation.
     fn is_target_of_network_rule(&self, rule: &Rule) -> bool {
-        // A rule that accepts a whole network is seldom meant for a VIP, and nor are the jumps to firewalld's zones.
+        // A rule that accepts a whole network is seldom meant for a VIP. Nor is a jump that runs where the destination
+        // is no longer the VIP, such as firewalld's jumps to its zones.
         let is_jump = rule.selector.action == Action::Branch && !rule.sees_vip();
         if accepts(rule) || is_jump {
             return false;

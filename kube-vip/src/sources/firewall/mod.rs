@@ -80,7 +80,7 @@ impl Planned {
     fn check(&self, balanced: &Balanced) -> Report {
         let mut report = check(&self.firewall, balanced, &self.policy);
         if let Some(clients) = self.route_ban {
-            findings::add_route_ban(&mut report, clients, balanced, &self.policy);
+            findings::warn_of_bypassed_route(&mut report, clients, balanced, &self.policy);
         }
         report
     }

@@ -123,9 +123,12 @@ impl Reader {
         self.read_at = Instant::now();
 
         let published = Arc::clone(&self.output.borrow());
-        // Once kube-proxy has been seen, it counts as present for good.
+        // Once kube-proxy has been seen, it counts as present for good, because a reload of the firewall may flush its
+        // rules.
         firewall.has_kube_proxy |= published.has_kube_proxy;
 
+        // While the host's firewall is being reloaded, it lacks rules for a moment. Those rules are kept for a while,
+        // so that no client gets around them.
         if let Some(restored) = self.keep_rules_during_reload(&published, &firewall) {
             firewall = restored;
             // Without a version, the next update reads the rules again.
@@ -152,6 +155,8 @@ impl Reader {
     /// track of how long they have been missing, and returns `None` after [`RELOAD_TIME`], or if there is nothing to
     /// restore.
     fn keep_rules_during_reload(&mut self, old: &Firewall, new: &Firewall) -> Option<Firewall> {
+        // `take` resets the timer, which stays reset on both paths that return `None`. If it was not running, the rules
+        // count as missing since the reading that has just produced `new`.
         let missing_since = self.rules_missing_since.take().unwrap_or(self.read_at);
         let restored = restore_missing_rules(old, new)?;
         if missing_since.elapsed() >= RELOAD_TIME {
@@ -187,11 +192,13 @@ pub(super) fn restore_missing_rules(old: &Firewall, new: &Firewall) -> Option<Fi
         return Some(old.clone());
     }
 
-    // Otherwise the new rules apply at once, and only one kind of rule is restored: that which admits only connections
-    // that netfilter has translated. Without it, kube-vip would switch to translating in eBPF, and the rule would drop
-    // those connections when it returns. Restoring such a rule cannot override a new one.
+    // Otherwise the new rules apply at once. Only the old rules that need netfilter's NAT are restored, which cannot
+    // override a new rule. Without them, kube-vip would switch to NAT in eBPF. When the rules return, they would drop
+    // the connections that were made meanwhile.
     let mut merged = new.clone();
     for rule in &old.rules {
+        // Such a rule either drops all forwarded packets that lack kube-proxy's mark, or tests whether netfilter has
+        // translated the connection.
         let needs_netfilter = rule.closes_forwarding() || rule.selector.reads_nat_status;
         if needs_netfilter && !new.rules.iter().any(|new_rule| is_alike(new_rule, rule)) {
             merged.rules.push(rule.clone());

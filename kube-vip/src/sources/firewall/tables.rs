@@ -63,16 +63,19 @@ pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Tab
     let name = listed.name.clone();
     let mut table = Table { family: listed.family, name, is_ipv4, chains: BTreeMap::new() };
 
-    let any_chain = "";
-    let is_managed_table = is_managed(&table.name, any_chain);
+    // Without a chain's name, `is_managed` judges by the table's name alone.
+    let no_chain = "";
+    let is_managed_table = is_managed(&table.name, no_chain);
     if is_managed_table && table.name != "calico" {
         return Ok(table);
     }
 
+    // kube-proxy keeps thousands of chains in the table "nat", so only those that prerouting leads to are read.
     table.chains = if table.name == "nat" {
         read_prerouting(filter, listed)?
     } else {
-        read_rules(filter, listed, None)?
+        let all_chains = None;
+        read_rules(filter, listed, all_chains)?
     };
 
     for (name, chain) in &mut table.chains {

@@ -7,7 +7,7 @@ use super::tables::{Table, is_managed, may_hold_admin_rules};
 use crate::linux::netfilter::ParsedRule;
 use crate::view::firewall::{Action, Firewall, Position, Rule, Shortcut, Sources, Stage};
 
-const PROXY_CHAIN: &str = "KUBE-FORWARD";
+const PROXY_FORWARD_CHAIN: &str = "KUBE-FORWARD";
 const PROXY_NAT_CHAIN: &str = "KUBE-SERVICES";
 
 /// Prefixes of the chains in which a network plugin accepts the packets of its Pods.
@@ -66,7 +66,7 @@ impl<'a> Walk<'a> {
                 self.visit_chain(target, target_position, depth + 1);
 
                 // A jump to kube-proxy's forward chain shows that kube-proxy runs on this host.
-                self.firewall.has_kube_proxy |= target == PROXY_CHAIN;
+                self.firewall.has_kube_proxy |= target == PROXY_FORWARD_CHAIN;
                 position = position_after_jump(position, target);
             }
 
@@ -114,8 +114,11 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// Which packets reach the rules that follow a jump to `target`, given the `position` of the jump itself. Only the
+/// Returns the position of the rules that follow a jump to `target`, given the `position` of the jump itself. Only the
 /// chains of kube-proxy and of network plugins make a difference.
+///
+/// A position says where on a packet's path a rule runs (`stage`), and whether an earlier rule lets translated
+/// connections skip it (`shortcut`).
 fn position_after_jump(mut position: Position, target: &str) -> Position {
     // kube-proxy translates the Services' packets in this chain, so later NAT rules get none of them.
     if target == PROXY_NAT_CHAIN && position.stage == Stage::Nat {
@@ -124,12 +127,12 @@ fn position_after_jump(mut position: Position, target: &str) -> Position {
 
     // kube-proxy's forward chain accepts the packets that have its mark. By setting that mark, kube-vip can get a
     // packet past the later rules.
-    if target == PROXY_CHAIN {
+    if target == PROXY_FORWARD_CHAIN {
         position.shortcut = Some(Shortcut::ProxyMark);
     }
 
-    // Once a network plugin's chain follows, the mark must not be used: the Pods' packets would be accepted before the
-    // plugin has applied its NetworkPolicies. Nor is it needed, because the plugin accepts those packets itself.
+    // If a network plugin's chain comes after kube-proxy's, kube-vip must not set the mark: marked packets would skip
+    // the plugin's NetworkPolicies. The mark is not needed either, because the plugin accepts its Pods' packets.
     let is_plugin_chain = PLUGIN_CHAINS.iter().any(|prefix| target.starts_with(prefix));
     if is_plugin_chain && position.shortcut == Some(Shortcut::ProxyMark) {
         position.shortcut = None;
@@ -137,7 +140,8 @@ fn position_after_jump(mut position: Position, target: &str) -> Position {
     position
 }
 
-/// Which packets reach the rules that follow `rule` in its chain, given the `position` of that rule itself.
+/// Returns the position of the rules that follow `rule` in its chain, given the `position` of that rule itself. A
+/// position describes which packets get as far as a rule.
 fn position_after_verdict(mut position: Position, rule: &ParsedRule) -> Position {
     let selector = &rule.selector;
     // After `ct status dnat accept`, translated connections skip the rest of the chain.
@@ -145,7 +149,8 @@ fn position_after_verdict(mut position: Position, rule: &ParsedRule) -> Position
         position.shortcut = Some(Shortcut::NatStatus);
     }
 
-    // After a return, the rest of the chain sees only some packets.
+    // After a return, the rest of the chain sees only some packets. The parser represents a return as a branch without
+    // a target chain.
     let is_return = selector.action == Action::Branch && rule.targets.is_empty();
     position.is_conditional |= is_return;
     position
@@ -176,20 +181,25 @@ fn may_affect_balancing(rule: &Rule) -> bool {
         return false;
     }
 
-    // Translation changes the destination. A test that the parser did not understand ("opaque") may read it too.
+    // Translation changes the destination. A test that the parser did not understand ("opaque") may read it too. A test
+    // of the port matters only where the rule sees the untranslated destination (`sees_vip`).
     let may_test_port = selector.names_port() || selector.is_opaque;
     let depends_on_destination = selector.names_address() || (may_test_port && rule.sees_vip());
 
-    // These rules work only if netfilter translates the connection.
+    // These rules work only if netfilter translates the connection. They assign a conntrack helper, test the NAT
+    // status, or drop all forwarded packets that lack kube-proxy's mark (`closes_forwarding`).
     let depends_on_netfilter_nat = selector.action == Action::AssignHelper
         || selector.reads_nat_status
         || rule.closes_forwarding();
 
-    // These rules are meant to keep some clients out.
-    let may_stop_clients = selector.action == Action::Deny || selector.sources != Sources::All;
+    // These rules are meant to keep some clients out. `bans_clients` means that a rule denies certain source addresses.
+    // In a NAT chain, any denial or test of the source counts, because kube-vip's own translation takes that chain's
+    // place.
+    let denies_or_tests_source =
+        selector.action == Action::Deny || selector.sources != Sources::All;
     let filters_clients = selector.bans_clients()
         || selector.reads_source_mac
-        || (may_stop_clients && rule.position.stage == Stage::Nat);
+        || (denies_or_tests_source && rule.position.stage == Stage::Nat);
 
     depends_on_destination || depends_on_netfilter_nat || filters_clients
 }

@@ -129,8 +129,10 @@ impl Checks {
 
             let added: Vec<_> =
                 wanted.iter().filter(|check| !self.tasks.contains_key(check)).collect();
+            // Likewise, if a replaced check could not connect to its backend, the new one is listed as unreachable.
             self.unreachable.send_modify(|checks| update_unreachable(checks, wanted, &added));
 
+            // The index staggers the first probes of the new checks.
             for (start_index, check) in (0..).zip(added) {
                 let health = earlier_results.initial_health(check, now);
                 self.spawn_task(check, health.clone(), start_index);
@@ -168,10 +170,12 @@ struct EarlierResults<'a> {
 }
 
 impl<'a> EarlierResults<'a> {
-    /// Indexes the last results of the checks that have just `ended`, by what they probed and by their backend.
+    /// Indexes the last results of the checks that have just `ended`, by what they probed and by their backend. `saved`
+    /// has the results that the previous agent on this host has left behind.
     fn new(ended: &'a Healths, saved: &'a Verdicts) -> Self {
         let mut results = Self { ended: BTreeMap::new(), was_up: BTreeMap::new(), saved };
         for (check, health) in ended {
+            // `question` returns a text that identifies what the check probes, regardless of its timing.
             let probe_key = check.question();
             results.ended.insert(probe_key, health);
 
@@ -182,9 +186,11 @@ impl<'a> EarlierResults<'a> {
         results
     }
 
-    /// Returns the state in which a new health check starts: that of an ended check which probed the same thing, or
-    /// else the result that the previous agent has saved. Failing that, the backend counts as down, unless it is an API
-    /// server or has passed its ended checks.
+    /// Returns the state in which a new health check starts. It continues from a check that has just ended and probed
+    /// the same thing, or else from the result that the previous agent has saved.
+    ///
+    /// Without either, the backend starts as down, with two exceptions: an API server, and a backend that was up
+    /// according to all its checks that have just ended.
     fn initial_health(&self, check: &Check, now: Instant) -> Health {
         // The key identifies what is probed, so a match means that only the timing or thresholds have changed.
         let probe_key = check.question();
@@ -192,7 +198,8 @@ impl<'a> EarlierResults<'a> {
             return Health::clone(health);
         }
 
-        // Only the checks of API servers hold their connection open. Those servers count as up until a probe fails.
+        // Only the checks of API servers hold their connection open. Those servers count as up until a probe fails,
+        // which is the state that `Health::unknown` gives.
         let presumed_up = Health::unknown(now);
         let holds_connection = check.how.held;
         if holds_connection {

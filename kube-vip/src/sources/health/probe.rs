@@ -47,7 +47,7 @@ pub(crate) struct Prober {
     tls_choice: Option<TlsChoice>,
     mysql_user: databases::mysql::UnknownUser,
     held_connection: Option<Stream>,
-    closing: Option<JoinHandle<()>>,
+    closing_task: Option<JoinHandle<()>>,
     api_server: Option<Readiness>,
 }
 
@@ -63,14 +63,17 @@ impl Prober {
     /// Prepares to run the probes of `check`.
     pub(crate) fn new(check: &Check) -> Self {
         // Unless TLS is configured for a database, the prober finds out by trial whether the server wants it.
-        let is_tls_optional = is_database(check) && check.how.trust().is_none();
+        let is_tls_configured = check.how.trust().is_some();
+        let is_tls_optional = is_database(check) && !is_tls_configured;
         Self {
             check: check.clone(),
             tls: tls_settings(check),
             tls_choice: is_tls_optional.then(TlsChoice::default),
+            // The made-up user as whom a MySQL check logs in if none is configured.
             mysql_user: databases::mysql::UnknownUser::default(),
             held_connection: None,
-            closing: None,
+            closing_task: None,
+            // Set only for a Kubernetes API server, which may have to be asked with credentials.
             api_server: api_server::readiness(check),
         }
     }
@@ -92,20 +95,22 @@ impl Prober {
 
     /// Drops `guard` once the last probe's connection is closed.
     pub(super) fn hold_until_closed(&mut self, guard: impl Send + 'static) {
-        let Some(closing) = self.closing.take() else { return };
+        let Some(closing_task) = self.closing_task.take() else { return };
 
         tokio::spawn(async move {
-            let _ = closing.await;
+            let _ = closing_task.await;
             drop(guard);
         });
     }
 
     /// Runs the check once: it executes a command, looks for a process, or probes a server over the network.
     pub(crate) async fn probe(&mut self) -> Outcome {
-        match self.check.how.test() {
+        let custom_test = self.check.how.test();
+        match custom_test {
             Some(Test::Command(command)) => match command::run(command).await {
                 Ok(()) => Outcome::Passed,
                 Err(CommandError::Failed(error)) => Outcome::failed(format!("command: {error}")),
+                // This host lacked the resources to start the command.
                 Err(CommandError::Shortage(error)) => Outcome::CouldNotRun(error),
             },
             Some(Test::Process { name, count }) => processes::check(name.clone(), *count).await,
@@ -164,6 +169,8 @@ impl Prober {
             let skips_tls = self.tls_choice.as_ref().is_some_and(|choice| !choice.uses_tls());
             let result = self.attempt(if skips_tls { None } else { tls }, progress).await;
 
+            // After a rejection, `record` switches TLS on or off. It asks for a retry only the first time since the
+            // last success, so the loop runs at most twice.
             let should_retry = match &mut self.tls_choice {
                 Some(choice) => choice.record(&result),
                 None => false,
@@ -187,8 +194,9 @@ impl Prober {
         *is_connected = false;
 
         // A check that sends nothing, and does not keep its connection open, need not complete the TCP handshake.
+        let has_custom_test = settings.test().is_some();
         let has_payload =
-            settings.probe != Probe::Tcp || settings.test().is_some() || proxy_protocol.is_some();
+            settings.probe != Probe::Tcp || has_custom_test || proxy_protocol.is_some();
         let keeps_connection = settings.held;
         if !has_payload && tls.is_none() && !keeps_connection {
             return connect::half_open(address, None).await;
@@ -202,7 +210,8 @@ impl Prober {
         let stream = stream.insert(Box::new(socket));
         *is_connected = true;
 
-        // A database starts TLS within its own protocol.
+        // A database starts TLS within its own protocol. `start_tls` gets the custom test, because one kind of test
+        // tolerates a failed handshake.
         if let Some(tls) = tls
             && !is_database(&self.check)
         {
@@ -249,15 +258,17 @@ impl Prober {
     /// closes it in the background.
     fn keep_or_close(&mut self, stream: Stream) {
         let settings = &self.check.how;
-        if settings.held {
+        let keeps_connection = settings.held;
+        if keeps_connection {
             self.held_connection = Some(stream);
             return;
         }
 
-        // This end closes first only for a TLS check without HTTP. A web server closes by itself, and might take our
-        // half-close for an aborted request.
+        // This end closes first only for a TLS check without HTTP, so that the server gets TLS's `close_notify` alert.
+        // Plain TCP has no such alert. A web server closes by itself, and might take our half-close for an aborted
+        // request.
         let closes_first = settings.probe == Probe::Tcp && self.tls.is_some();
-        self.closing = Some(tokio::spawn(stream::close(stream, closes_first)));
+        self.closing_task = Some(tokio::spawn(stream::close(stream, closes_first)));
     }
 
     /// Converts a probe's `error` into an outcome whose message names the step that failed. If this host has run out of
@@ -294,6 +305,8 @@ fn is_database(check: &Check) -> bool {
 
 /// Returns how a health check verifies the server's certificate, or `None` if it never uses TLS.
 fn tls_settings(check: &Check) -> Option<tls::Settings> {
+    // `probe` is the basic type of the check, TCP or HTTP. `test()` is an optional custom test on top of that, such as
+    // a database login.
     let settings = &check.how;
     let Some(trust) = settings.trust() else {
         // These checks can use TLS although it is not configured, and then accept any certificate.
@@ -309,18 +322,23 @@ fn tls_settings(check: &Check) -> Option<tls::Settings> {
     Some(verification)
 }
 
-/// Performs an HTTP health check on `stream`. `api_server` is given if the backend is a Kubernetes API server, which is
-/// asked again with credentials if it rejects the anonymous request.
+/// Performs an HTTP health check on `stream`. `probe` has its basic settings, such as the path and the accepted status
+/// codes.
+///
+/// `api_server` is given if the backend is a Kubernetes API server. That is asked again with credentials if it rejects
+/// the anonymous request.
 async fn check_http(
     check: &Check,
     probe: &HttpProbe,
     stream: &mut Stream,
     api_server: Option<&mut Readiness>,
 ) -> io::Result<()> {
+    // The check may also customise the request, and the test of the response.
     let test = match check.how.test() {
         Some(Test::Http(test)) => test,
         _ => &HttpTest::default(),
     };
+    // A `held` check keeps its connection open between probes.
     let keep_alive = check.how.held;
     let request = http::request(probe, test, check.address(), keep_alive, check.is_http_1_0())?;
     let status = http::perform(stream, request, probe, test).await?;

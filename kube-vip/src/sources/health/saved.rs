@@ -59,11 +59,13 @@ fn reliable_verdicts(healths: &Healths) -> Verdicts {
     for (check, health) in healths {
         // A check that holds its connection open always starts as up, so its result is of no use to a new agent.
         let holds_connection = check.how.held;
-        if !health.sure || holds_connection {
+        let has_enough_probes = health.sure;
+        if !has_enough_probes || holds_connection {
             continue;
         }
 
-        // A backend that is down has no error if it has begun to pass its probes again.
+        // A backend can be down although its last probe has passed. It is then saved with the error "recovering",
+        // because `None` would mean that it is up.
         let error = if health.up {
             None
         } else {

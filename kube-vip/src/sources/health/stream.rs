@@ -57,8 +57,10 @@ pub(super) fn is_tls_answer(error: &io::Error) -> bool {
     cause.is_some_and(|cause| !matches!(cause, rustls::Error::InvalidMessage(_)))
 }
 
-/// Closes a health probe's connection gracefully. Reads and discards data for a limited time, until the server closes
-/// its end, because a server would log a reset. With `closes_first`, shuts down this end before it waits.
+/// Closes a health probe's connection gracefully. Closing a socket with unread data sends a reset, which the server
+/// would log. So this discards data until the server closes its end, for a limited time.
+///
+/// With `closes_first`, it shuts down this end before it waits.
 pub(super) async fn close(mut stream: Stream, closes_first: bool) {
     let closed = async {
         if closes_first {
@@ -67,6 +69,8 @@ pub(super) async fn close(mut stream: Stream, closes_first: bool) {
         read_until(&mut stream, &mut Vec::new(), |_| false).await
     };
 
+    // A server that has seen our shutdown will close, and is worth waiting for. Any other may be waiting for another
+    // request, so it gets only a moment.
     let limit = if closes_first { CLOSE_TIMEOUT } else { IDLE_TIMEOUT };
     let _ = timeout(limit, closed).await;
 }

@@ -40,16 +40,21 @@ pub(super) async fn run(
     let mut state = State::new(settings, health, start_index);
 
     loop {
+        // A check may keep its connection open between probes. If the server closes it, the wait ends early.
         let was_closed_while_idle = wait_for_turn(&mut state.schedule, &mut prober).await;
         let Ok(_permit) = probe_permits.acquire().await else { return };
         let exit_guard = delay_exit(&in_progress, settings, &state.health).await;
 
         let ProbeReport { started, outcome, is_refused, is_server_stopping, failed_to_connect } =
             run_probe(&mut prober, settings, was_closed_while_idle, exit_guard).await;
-        state.schedule.schedule_next(started, is_refused || is_server_stopping);
+        // Schedule the next probe, sooner if the server may be restarting. `reschedule` below can replace this schedule
+        // once the backend's new state is known.
+        let may_be_restarting = is_refused || is_server_stopping;
+        state.schedule.schedule_next(started, may_be_restarting);
 
         let before = state.health.clone();
-        let is_conclusive = state.record_error(&check, outcome);
+        // A probe is inconclusive if a problem on this host has prevented it.
+        let is_conclusive = state.record_outcome(&check, outcome);
         if !is_conclusive {
             continue;
         }
@@ -62,7 +67,8 @@ pub(super) async fn run(
     }
 }
 
-/// Takes a read lock on `in_progress`, for which an exiting agent waits, so that it does not break off a probe.
+/// Takes a read lock on `in_progress` before a probe. An exiting agent waits for these locks, so that it does not break
+/// off a probe. It also takes the write lock, which makes new probes wait here.
 ///
 /// The lock is returned only if the probe's connection is expected to close soon: the backend is healthy, and the check
 /// does not hold its connection open. Otherwise it is released at once.
@@ -71,6 +77,7 @@ async fn delay_exit(
     settings: &HealthCheck,
     health: &Health,
 ) -> Option<OwnedRwLockReadGuard<()>> {
+    // `sure` means that enough probes have completed for the state to be reliable.
     let is_known_healthy = health.sure && health.error.is_none();
     let holds_connection = settings.held;
 
@@ -105,16 +112,20 @@ async fn run_probe(
     let outcome = prober.probe().await;
     prober.hold_until_closed(exit_guard);
 
+    // Only for a check that holds its connection does one refusal mean that the server has stopped. Other checks count
+    // it as an ordinary failure.
     let holds_connection = settings.held;
     let is_refused =
         holds_connection && matches!(outcome, Outcome::Failed { is_refused: true, .. });
     let failed_without_refusal = matches!(outcome, Outcome::Failed { is_refused: false, .. });
     let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
 
-    // A server that is shutting down may accept one more connection and close it without responding. A periodic
-    // probe can run into that before the loss of the held connection is noticed.
+    // A server that is shutting down may accept one more connection and close it without responding. A periodic probe
+    // can run into that before the loss of the held connection is noticed. After a timeout, it is this host that has
+    // dropped the connection.
     let was_closed_during_probe =
         had_connection && !prober.has_open_connection() && started.elapsed() < settings.timeout;
+    // A server that refuses connections is no longer stopping: it has stopped.
     let was_closed = was_closed_while_idle || was_closed_during_probe;
     let is_server_stopping = was_closed && failed_without_refusal;
 
@@ -205,7 +216,7 @@ impl State {
     ///
     /// Returns false if the outcome must be ignored: a problem on this host has prevented the probe, and there is an
     /// earlier result to keep.
-    fn record_error(&mut self, check: &Check, outcome: Outcome) -> bool {
+    fn record_outcome(&mut self, check: &Check, outcome: Outcome) -> bool {
         self.health.error = match outcome {
             Outcome::Passed => None,
             Outcome::Failed { error, .. } => Some(error),
@@ -225,8 +236,8 @@ impl State {
     /// Marks the backend up or down after the probe that began at `started`, whose error is already in `self.health`.
     /// `before` is the health before that probe.
     ///
-    /// Also sets `health.sure` once there are enough results to rely on. With `is_refused`, the backend is down at
-    /// once.
+    /// Also marks the state as reliable (`health.sure`) once there are enough results. With `is_refused`, the backend
+    /// is down at once.
     fn update_health(
         &mut self,
         settings: &HealthCheck,
@@ -236,13 +247,14 @@ impl State {
     ) {
         let passed = self.health.error.is_none();
 
-        // In HAProxy, even a new backend needs `rise` successes once it has failed. Checks with its timing do the same.
+        // A check can count its period from the end of each probe, as HAProxy does. It then also follows HAProxy's rule
+        // that a new backend needs `rise` successes once it has failed.
         let has_haproxy_timing = is_period_from_end(settings);
         let needs_rise = has_haproxy_timing && passed && before.error.is_some();
 
         if is_on_probation(settings, &self.health) && !needs_rise {
-            // A new backend may still be starting, so each result applies at once. That ends with its first success, or
-            // when it still fails after `PROBATION`.
+            // A new backend may still be starting, so each result applies at once. This probation ends with the
+            // backend's first success, or when it still fails after `PROBATION`.
             self.threshold = Threshold::new(passed, settings.fall, settings.rise);
             self.health.up = passed;
             self.health.sure = passed || started > self.first_probe + PROBATION;
@@ -280,7 +292,9 @@ impl State {
 
         // The period counts from the start of the probe or, as in HAProxy, from its end.
         let period_start = if is_period_from_end(settings) { Instant::now() } else { started };
-        self.schedule = Schedule::new(settings.period, period_start + period(check, &self.health));
+        // The backend's state decides only the time of the next probe. The schedule keeps the configured period.
+        let next_probe = period_start + period_for_state(check, &self.health);
+        self.schedule = Schedule::new(settings.period, next_probe);
     }
 }
 
@@ -305,7 +319,7 @@ fn is_significant_change(check: &Check, before: &Health, after: &Health) -> bool
 }
 
 /// Returns the time until the next probe. It is capped while there are too few results to rely on (`!health.sure`).
-fn period(check: &Check, health: &Health) -> Duration {
+fn period_for_state(check: &Check, health: &Health) -> Duration {
     let period = period_after(&check.how, health.up, health.error.is_none());
     if health.sure { period } else { period.min(PROBATION_PERIOD) }
 }

@@ -97,6 +97,7 @@ async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkErr
 async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
     let mut next_dump = Instant::now() + RESYNC_INTERVAL;
     loop {
+        // This is `None` if the timer has fired or the event stream has closed. Both call for a full dump.
         let first_event = tokio::select! {
             biased;
             () = links.closed() => return,
@@ -111,6 +112,8 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
 
         if let Some(vips) = drain_vip_events(first_event, &mut events) {
             publish_vip_events(&links, &vips);
+            // Pause briefly, so that a burst of events is handled as one batch. The arguments are the duration and the
+            // size of a dump, and there was none.
             let shortest_pause = throttle::pause_after(Duration::ZERO, 0);
             sleep(shortest_pause).await;
         } else {
@@ -171,11 +174,13 @@ fn publish_dump(links: &watch::Sender<Links>, current: Links) {
 /// Consumes `first` and all queued netlink events. Returns them if they are just a few added or removed VIPs, which can
 /// be applied directly.
 ///
-/// Returns `None` if a full dump of the interfaces is needed, which is also the case without a `first` event.
+/// Returns `None` if a full dump of the interfaces is needed. The caller asks for one by passing no `first` event, when
+/// the periodic dump is due or events may have been missed.
 fn drain_vip_events(first: Option<Event>, events: &mut Events) -> Option<Vec<VipEvent>> {
     let mut vips = Vec::new();
     let mut needs_dump = first.is_none();
 
+    // The queue is emptied even if a dump is needed, because the dump covers those events too.
     let mut next = first.or_else(|| events.try_next());
     while let Some(event) = next {
         if matches!(event, Event::Lost) {

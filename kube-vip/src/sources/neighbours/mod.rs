@@ -126,8 +126,14 @@ async fn follow_with(
     table.set_targets(&wanted.borrow_and_update());
 
     let (hops, receiver) = watch::channel(Hops::new());
-    let mut tracker =
-        Tracker { table, hops, peers, buffer, refresh_at: Instant::now(), next_unresolved: None };
+    let mut tracker = Tracker {
+        table,
+        hops,
+        peers,
+        buffer,
+        refresh_at: Instant::now(),
+        first_of_next_batch: None,
+    };
     look_up_dirty(&mut tracker.table).await?;
     tracker.publish();
 
@@ -144,7 +150,7 @@ struct Tracker {
     /// The earliest time of the next lookup.
     refresh_at: Instant,
     /// The round-robin position among unresolved neighbours.
-    next_unresolved: Option<Target>,
+    first_of_next_batch: Option<Target>,
 }
 
 impl Tracker {
@@ -280,14 +286,16 @@ impl Tracker {
     async fn retry_unresolved(&mut self) {
         let unresolved = self.table.unresolved();
 
-        // The list is sorted, so continue where the last batch has stopped, and wrap around at its end.
+        // Find the index at which the last batch has stopped. The list may have changed since, but it is sorted.
         let start = self
-            .next_unresolved
+            .first_of_next_batch
             .map_or(0, |next| unresolved.partition_point(|target| *target < next));
+        // The batch wraps around at the end of the list.
         let count = unresolved.len().min(MAX_RESOLVE_BATCH);
         let batch = unresolved.iter().cycle().skip(start).take(count).copied().collect();
+        // `max(1)` avoids a division by zero if the list is empty.
         let next_start = (start + count) % unresolved.len().max(1);
-        self.next_unresolved = unresolved.get(next_start).copied();
+        self.first_of_next_batch = unresolved.get(next_start).copied();
 
         if let Err(error) = self.resolve_batch(batch).await {
             debug!(%error, "failed to query unresolved neighbours");
@@ -392,8 +400,8 @@ async fn look_up_dirty(table: &mut Table) -> Result<(), NetlinkError> {
             continue;
         };
 
-        let in_kernel = query.neighbour(interface, target.address).await?;
-        let should_resolve = record_neighbour(table, target, interface, in_kernel);
+        let kernel_entry = query.neighbour(interface, target.address).await?;
+        let should_resolve = record_neighbour(table, target, interface, kernel_entry);
         if should_resolve && resolutions < MAX_RESOLVE_BURST {
             resolutions += 1;
             start_resolution(&query, table, target).await;
@@ -410,21 +418,22 @@ fn record_neighbour(
     table: &mut Table,
     target: Target,
     interface: u32,
-    in_kernel: Neighbour,
+    kernel_entry: Neighbour,
 ) -> bool {
     // If the kernel has deleted the entry, its last MAC address stays in use while it is being resolved again.
-    let neighbour = match in_kernel {
+    let neighbour = match kernel_entry {
         Neighbour::Incomplete | Neighbour::Missing => {
-            table.vanished(target, interface).unwrap_or(in_kernel)
+            let last_known = table.vanished(target, interface);
+            last_known.unwrap_or(kernel_entry)
         }
-        _ => in_kernel,
+        _ => kernel_entry,
     };
     table.record_lookup(target, Route::OnLink { interface }, neighbour);
 
     // Restoring an entry that was evicted from a full table would evict another, so that is left for later.
     let was_evicted =
         matches!(neighbour, Neighbour::Vanished(_)) && table.is_under_eviction_pressure(target);
-    in_kernel.needs_resolution() && !was_evicted
+    kernel_entry.needs_resolution() && !was_evicted
 }
 
 /// Whether a target that is checked every `factor` rounds has its turn. Routers always have.

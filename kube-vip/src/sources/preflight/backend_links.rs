@@ -154,6 +154,7 @@ fn leaves_host(link: &Link, links: &Links) -> bool {
             let host_bits = net.max_prefix_len() - net.prefix_len();
             !crate::config::is_link_local(net.addr()) && host_bits > POINT_TO_POINT_HOST_BITS
         }),
+        // Of the other kinds, only Ethernet devices count. That leaves out loopback, and tunnels such as WireGuard.
         _ => link.mac != Mac::default() && link.kind != "dummy",
     }
 }

@@ -44,14 +44,16 @@ pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
 /// Checks that the eBPF maps, which were sized for the limits of `old`, have room for the frontends and backends of
 /// `new`.
 fn check_limits(new: &Config, old: &Config) -> anyhow::Result<()> {
-    for (what, needed, allocated) in [
+    for (what, new_limit, allocated) in [
         ("frontends", new.limits.frontends, old.limits.frontends),
         ("backends", new.limits.backends, old.limits.backends),
     ] {
-        // A configuration's limits are twice what it needs, so the old eBPF maps suffice if half the new limit fits.
+        // A configuration's limit is twice the number of entries that it has, to leave room for growth. The old eBPF
+        // maps suffice if those entries fit.
+        let entries = new_limit / 2;
         anyhow::ensure!(
-            needed / 2 <= allocated,
-            "limits.{what}: the file needs {needed}, but {allocated} were allocated at startup; \
+            entries <= allocated,
+            "limits.{what}: the file needs {new_limit}, but {allocated} were allocated at startup; \
              raising the limit requires a restart"
         );
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::links::{interface_error, missing_interface};
+use super::links::{missing_interface, missing_mac_error};
 use crate::config::{
     Config, LinkGroups, ServiceCondition, ServicesByName, VipInterface, Vlan, is_network,
 };
@@ -28,8 +28,11 @@ fn to_primary_name(name: &str, links: &BTreeMap<String, Link>) -> String {
     primary_name(name, links).map_or(name, String::as_str).to_owned()
 }
 
-/// Copies the uplinks of the configuration `before` into `config` while they exist, because removing one may require
-/// reattaching the eBPF programs on the others. The VLAN links that this agent has created are left out.
+/// Copies each uplink of the configuration `before` into `config`, provided that its interface still exists. The VLAN
+/// links that this agent has created are left out.
+///
+/// All uplinks use the same eBPF hook, XDP or TC. Removing one could change that choice, and the programs on the others
+/// would have to be reattached.
 pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMap<String, Link>) {
     // A VLAN link that this agent has created is deleted with its last Service.
     let own_vlan_group = LinkGroups::of(&config.instance).vlan;
@@ -145,7 +148,7 @@ fn check_named_interface(
 
     let error = match links.get(name) {
         None => Some(missing_interface(name, links)),
-        Some(link) => interface_error(name, link, links),
+        Some(link) => missing_mac_error(name, link, links),
     };
     match error {
         Some(error) => Err(not_on_this_node(format!("cannot assign {vip} on this node: {error}"))),

@@ -45,7 +45,7 @@ impl Validator<'_> {
         self.problems.push(Problem { origin: None, line: None, path: path.to_owned(), message });
     }
 
-    /// Checks the first uplink, and that it can carry its VIPs.
+    /// Checks that the main interface exists, has a MAC address, and can carry each of its VIPs.
     fn check_interface(&mut self) {
         let Self { config, links, .. } = *self;
         let name = &config.interface;
@@ -54,11 +54,11 @@ impl Validator<'_> {
             return;
         };
 
-        if let Some(message) = interface_error(name, link, links) {
+        if let Some(message) = missing_mac_error(name, link, links) {
             self.add_problem("interface", message);
         }
-        for (address, _) in config.vips.iter().filter(|(_, vip)| uses_default_interface(vip)) {
-            if let Some(message) = main_interface_error(*address, name, config, link) {
+        for (address, _) in config.vips.iter().filter(|(_, vip)| is_on_main_interface(vip)) {
+            if let Some(message) = vip_error_on_main_interface(*address, name, config, link) {
                 self.add_problem("vip", message);
             }
         }
@@ -71,7 +71,7 @@ impl Validator<'_> {
             let message = match links.get(name) {
                 None => Some(missing_interface(name, links)),
                 Some(link) if link.lacks_ethernet => None,
-                Some(link) => interface_error(name, link, links),
+                Some(link) => missing_mac_error(name, link, links),
             };
             if let Some(message) = message {
                 self.add_problem("uplinks", message);
@@ -84,7 +84,7 @@ impl Validator<'_> {
     fn check_vips(&mut self) {
         let Self { config, links, .. } = *self;
         for (address, vip) in config.vips.iter() {
-            if uses_default_interface(vip)
+            if is_on_main_interface(vip)
                 && vip.macvlan.is_none()
                 && let Some(message) = other_interface_conflict(*address, &config.interface, links)
             {
@@ -157,7 +157,7 @@ impl Validator<'_> {
 
 /// Whether a VIP lives on the configuration's main interface, because it names no other one and is not routed. Only the
 /// VIPs of Services name their own interface, and those are validated with their Service.
-fn uses_default_interface(vip: &Vip) -> bool {
+fn is_on_main_interface(vip: &Vip) -> bool {
     vip.interface.is_none() && !vip.is_routed()
 }
 
@@ -175,7 +175,7 @@ fn ethernet_interfaces(links: &BTreeMap<String, Link>) -> impl Iterator<Item = S
 }
 
 /// The error message if `link` has no MAC address, and so cannot carry a VIP.
-pub(super) fn interface_error(
+pub(super) fn missing_mac_error(
     name: &str,
     link: &Link,
     links: &BTreeMap<String, Link>,
@@ -209,7 +209,7 @@ pub(crate) fn vip_error(
 
     let error = match links.get(interface) {
         Some(link) if *interface == config.interface => {
-            main_interface_error(vip, interface, config, link)
+            vip_error_on_main_interface(vip, interface, config, link)
         }
         // An interface that only carries Services' VIPs needs no address, because replies follow the host's routes.
         Some(link) => host_address_conflict_on(vip, interface, link),
@@ -228,7 +228,12 @@ pub(crate) fn vip_error(
 
 /// Returns an error message if `vip` cannot be assigned to the configuration's main interface, `link`: it is an
 /// ordinary address of that link, or the link has no address of its own in the VIP's IP version.
-fn main_interface_error(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Option<String> {
+fn vip_error_on_main_interface(
+    vip: IpAddr,
+    name: &str,
+    config: &Config,
+    link: &Link,
+) -> Option<String> {
     if let Some(message) = host_address_conflict_on(vip, name, link) {
         return Some(message);
     }

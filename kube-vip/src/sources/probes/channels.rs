@@ -32,6 +32,8 @@ pub(super) struct Channels {
 
 impl Channels {
     pub(super) fn new(links: watch::Receiver<Links>, hops: watch::Receiver<Hops>) -> Self {
+        // A heartbeat's nonce is its time of sending, masked with a random number so that it cannot be guessed. Hashing
+        // with fresh random keys gives such a number.
         let nonce_mask = RandomState::new().hash_one(());
         Self {
             links,

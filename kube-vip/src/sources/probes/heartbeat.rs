@@ -19,7 +19,7 @@ const ARP_CHECK_AFTER: [u32; 2] = [4, 6];
 const MAX_ARP_ONLY_ROUNDS: u32 = 4;
 
 /// How long pings are distrusted once they seem to be limited.
-const DISTRUST_TIME: Duration = rounds(30.0);
+const PING_DISTRUST_TIME: Duration = rounds(30.0);
 
 /// A kind of probe that the kernel answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,7 +127,7 @@ impl Heartbeat {
     }
 
     /// Whether the host is up, and has answered its last heartbeat.
-    pub(super) fn has_answered_last(&self) -> bool {
+    pub(super) fn has_answered_latest_heartbeat(&self) -> bool {
         self.state == State::Up && self.unanswered == 0
     }
 
@@ -201,11 +201,12 @@ impl Heartbeat {
     /// still in doubt. `last_message` is when the host's agent was last heard.
     fn state_while_arp_only(&self, now: Instant, last_message: Option<Instant>) -> State {
         let is_agent_alive = last_message > Some(self.suspected_at);
-        // A host that answered only through its eBPF programs may merely have had them removed.
+        // If the host's last answer came from its eBPF programs, its firewall may block pings. Its silence may then
+        // only mean that those programs were removed.
         let may_block_pings = self.channel != Channel::Ping;
 
         if is_agent_alive || may_block_pings {
-            State::ProbesFiltered { until: now + DISTRUST_TIME }
+            State::ProbesFiltered { until: now + PING_DISTRUST_TIME }
         } else if self.unanswered >= MISSED_BEATS + MAX_ARP_ONLY_ROUNDS {
             // The ARP replies may come from a switch that answers for a dead host.
             State::Down
@@ -219,16 +220,19 @@ impl Heartbeat {
         match self.state {
             // The usual heartbeat interval, so that the host's return is noticed soon.
             State::Down => BEAT,
-            // Heartbeats do not work for these hosts, so they get only one per second (`ROUND`), or per two.
+            // Heartbeats do not work for these hosts, so they are sent only once a second (`ROUND`). A host that is
+            // absent from the start has never answered, and ignores ARP too.
             State::AbsentFromStart | State::AnswersOnlyArp | State::ProbesFiltered { .. } => ROUND,
+            // This host has never answered either, but is not known to ignore ARP.
             State::NeverAnswered if self.unanswered >= MISSED_BEATS => 2 * ROUND,
-            // Quick retries show within a fraction of a second whether the host has died.
+            // Quick retries, `RETRY` apart, show within a fraction of a second whether the host has died. On a slow
+            // path they are spaced out, so that an answer can arrive before too many count as missed.
             State::NeverAnswered | State::Up | State::Late => RETRY.max(self.round_trip / 2),
         }
     }
 
     /// Postpones the next probe to `until`, except during the quick retries that decide whether a host has died.
-    pub(super) fn back_off(&mut self, until: Instant) {
+    pub(super) fn postpone_unless_retrying(&mut self, until: Instant) {
         let is_retrying_quickly = self.state != State::Down && self.timeout() < ROUND;
         if !is_retrying_quickly {
             self.due = self.due.max(until);
@@ -256,13 +260,14 @@ impl Heartbeat {
         // Track a decaying maximum of the round-trip time. The answer of a host that was down is left out, because
         // the probe may have been queued until ARP succeeded.
         if !self.is_silent() {
+            // The round-trip time lengthens the timeouts, so the cap keeps one slow answer from delaying detection.
             let capped_sample = round_trip.min(2 * DETECTION_TIME);
             let decayed_maximum = self.round_trip * 7 / 8;
             self.round_trip = capped_sample.max(decayed_maximum);
         }
 
         // A host that was probed on both channels may answer twice. The channel that answers first is used from now on.
-        let is_first_answer = !self.has_answered_last();
+        let is_first_answer = !self.has_answered_latest_heartbeat();
         if is_first_answer {
             self.channel = channel;
         }
@@ -297,18 +302,19 @@ impl Heartbeat {
     }
 
     /// Marks a host that has answered a ping as up, unless its pings seem to be filtered or rate-limited. They are then
-    /// distrusted for [`DISTRUST_TIME`].
+    /// distrusted for [`PING_DISTRUST_TIME`].
     fn update_state_after_ping(&mut self, now: Instant) {
         let seems_filtered = match self.state {
             State::ProbesFiltered { until } if now < until => return,
             // The host answered ARP while it ignored the earlier pings, so it was alive all along.
             State::AnswersOnlyArp => true,
-            State::Down => self.record_end_of_outage(now),
+            // A host that limits its ping rate seems to go down briefly, again and again.
+            State::Down => self.record_outage_and_detect_rate_limit(now),
             _ => false,
         };
 
         self.state = if seems_filtered {
-            State::ProbesFiltered { until: now + DISTRUST_TIME }
+            State::ProbesFiltered { until: now + PING_DISTRUST_TIME }
         } else {
             State::Up
         };
@@ -319,15 +325,17 @@ impl Heartbeat {
     ///
     /// A host behind a router cannot be asked by ARP. If it limits its ping rate, it seems to go down briefly again and
     /// again, so a second short outage is taken for a rate limit.
-    fn record_end_of_outage(&mut self, now: Instant) -> bool {
+    fn record_outage_and_detect_rate_limit(&mut self, now: Instant) -> bool {
         let was_asked_by_arp = self.arp_check != ArpCheck::NotAsked;
+        // An outage is short if it ends within two seconds (a `ROUND` is one) after the host went down.
         let was_short_outage = now < self.suspected_at + 2 * ROUND;
         if was_asked_by_arp || !was_short_outage {
             return false;
         }
 
+        // Two short outages are related if they lie within a minute, twice the time for which pings are distrusted.
         let previous_outage = self.last_short_outage.replace(now);
-        previous_outage.is_some_and(|time| now < time + 2 * DISTRUST_TIME)
+        previous_outage.is_some_and(|time| now < time + 2 * PING_DISTRUST_TIME)
     }
 }
 

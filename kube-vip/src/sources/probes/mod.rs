@@ -94,16 +94,22 @@ pub(crate) struct Results {
 }
 
 impl Inputs {
+    /// Creates the failure detector's inputs for probing `targets`. All other inputs start empty or off.
     pub(crate) fn new(targets: watch::Receiver<Targets>) -> Self {
         Self {
             targets,
+            // How much less often peers are probed in a large cluster.
             pace: watch::Sender::default(),
             heartbeats: watch::Sender::default(),
+            // The hosts that answer again after an outage.
             returned: watch::Sender::default(),
+            // The stopping peers to which this host no longer forwards.
             departed: watch::Sender::default(),
             messages: Messages::default(),
             digests: EndpointDigests::default(),
+            // Whether to test for stateful firewalls between this host and its peers.
             tests_tcp: watch::Sender::default(),
+            // The network paths that the previous agent on this host has found blocked.
             inherited: Blockages::new(),
         }
     }

@@ -56,7 +56,7 @@ pub(super) struct PeerState {
     outstanding: VecDeque<LivenessProbe>,
     answer: Option<ProbeReply>,
     /// Consecutive unanswered full-size probes.
-    full_size_losses: u32,
+    lost_mtu_probes: u32,
     state: State,
     /// The VIPs that the peer serves, and when it reported them.
     peer_vips: Option<(Instant, Served)>,
@@ -64,12 +64,12 @@ pub(super) struct PeerState {
     has_handled_hello: bool,
     challenge: Challenge,
     /// Something has happened since the last regular notice.
-    is_notice_requested: bool,
+    must_send_notice: bool,
     /// When the peer last sent a valid proof. After that, unproven notices only trigger a challenge.
     last_proof_at: Option<Instant>,
     /// The peer's latest challenge, to be echoed as proof; 0 if none.
     peer_challenge: u64,
-    nonces: RandomState,
+    nonce_hasher: RandomState,
     random_counter: u64,
 }
 
@@ -107,26 +107,30 @@ impl PeerState {
     /// A new peer, whose first probe is due immediately.
     pub(super) fn new(now: Instant) -> Self {
         Self {
+            // Tests the network paths to the peer.
             verifier: Verifier::new(now),
             tcp: None,
             status_before_first_reply: None,
             appeared_at: now,
             due: now,
+            // The factor for the probe intervals, which is raised in a large cluster.
             slowdown: 1,
             silence_start: now,
             last_probe_at: now,
             grace_until: now + INITIAL_TIMEOUT,
             outstanding: VecDeque::new(),
             answer: None,
-            full_size_losses: 0,
+            lost_mtu_probes: 0,
             state: State::Pending,
             peer_vips: None,
             has_handled_hello: false,
-            is_notice_requested: true,
+            // The first probe is accompanied by a notice: a message with this host's VIPs.
+            must_send_notice: true,
             challenge: Challenge::none(now),
             last_proof_at: None,
             peer_challenge: 0,
-            nonces: RandomState::new(),
+            // Random numbers are made by hashing a counter with random keys.
+            nonce_hasher: RandomState::new(),
             random_counter: 0,
         }
     }
@@ -212,7 +216,8 @@ impl PeerState {
             return Vec::new();
         }
 
-        // Forget the previous agent's results, and the VIPs that the peer has reported, once they have expired.
+        // Two things expire: the blocked paths that this host's previous agent has saved, and the list of VIPs from the
+        // peer's last message. In a large cluster, those messages are rarer by the factor `slowdown`.
         self.verifier.expire_inherited(now);
         if let Some((reported_at, _)) = self.peer_vips
             && now - reported_at >= NOTICE_LIFETIME * self.slowdown
@@ -230,15 +235,17 @@ impl PeerState {
         self.create_probes(tests_mtu)
     }
 
-    /// Whether a peer that has not answered for the time `silence` should be marked as silent. Always false for one
-    /// that is marked as silent or stopped already.
+    /// Whether a peer that has not answered for the time `silence` should be marked as silent. The caller also waits
+    /// for the end of a new peer's grace period.
+    ///
+    /// Always false for a peer that is silent already, or that has announced its shutdown (`Left`).
     fn has_timed_out(&self, silence: Duration) -> bool {
         match self.state {
-            // A new peer is probed rapidly, so the grace period that the caller checks is enough. If probing is slowed
-            // down, the peer needs longer.
+            // A new peer is probed rapidly, so it needs no time beyond its grace period. If probing is slowed down, it
+            // gets a longer timeout.
             State::Pending => !self.is_slowed_down() || silence >= SLOW_INITIAL_TIMEOUT,
-            // `LAPSE` is the time of three lost probes. If this process was paused, it may have passed without any
-            // probe being sent, so the peer must also have left one unanswered.
+            // The timeout, `LAPSE`, is the time in which three probes are lost. If this process was paused, it may have
+            // passed without any probe being sent, so the peer must also have left one unanswered.
             State::Answered => {
                 let has_unanswered_probe =
                     self.answer.is_none_or(|last| last.at < self.last_probe_at);
@@ -261,8 +268,9 @@ impl PeerState {
         } else if !self.is_slowed_down() && now - self.appeared_at < FAST_DURATION {
             FAST_INTERVAL
         } else {
-            // Wait about a quarter of the silence so far, so that the end of a short outage is noticed soon, but no
-            // longer than for a peer that answers.
+            // Wait about a quarter of the silence so far, so that the end of a short outage is noticed soon. One
+            // interval is about a second, so seconds can be counted as intervals. The limit is `slowdown` intervals, by
+            // which an answer would postpone the next probe too.
             let periods = (silence.as_secs() as u32 / 4).clamp(1, self.slowdown);
             self.jittered_interval() * periods
         }
@@ -275,10 +283,10 @@ impl PeerState {
     fn create_probes(&mut self, tests_mtu: bool) -> Vec<LivenessProbe> {
         let mut probes = vec![LivenessProbe { nonce: self.next_random(), is_full_size: false }];
         if !tests_mtu {
-            self.full_size_losses = 0;
+            self.lost_mtu_probes = 0;
         } else if self.state == State::Answered {
             // Full-size probes are only informative once the peer answers small ones.
-            self.count_lost_full_size_probe();
+            self.count_loss_of_previous_full_size_probe();
             probes.push(LivenessProbe { nonce: self.next_random(), is_full_size: true });
         }
 
@@ -290,12 +298,12 @@ impl PeerState {
     }
 
     /// Gives up on the previous full-size probe if it is still unanswered, and counts such losses in a row.
-    fn count_lost_full_size_probe(&mut self) {
+    fn count_loss_of_previous_full_size_probe(&mut self) {
         if self.outstanding.iter().any(|probe| probe.is_full_size) {
             self.outstanding.retain(|probe| !probe.is_full_size);
-            self.full_size_losses = self.full_size_losses.saturating_add(1);
+            self.lost_mtu_probes = self.lost_mtu_probes.saturating_add(1);
         } else {
-            self.full_size_losses = 0;
+            self.lost_mtu_probes = 0;
         }
     }
 
@@ -309,18 +317,18 @@ impl PeerState {
         }
     }
 
-    /// Records the reply of the peer's eBPF programs to a probe, marks the peer as answering, and reschedules the next
+    /// Records the reply of the peer's eBPF programs to a probe, marks the peer as responsive, and reschedules the next
     /// probe if probing is slowed down. Returns false, and ignores the reply, if its nonce belongs to no outstanding
     /// probe.
     pub(super) fn record_answer(&mut self, now: Instant, message: &Message) -> bool {
         let Some(probe) = self.take_outstanding(message.nonce) else { return false };
         if probe.is_full_size {
-            self.full_size_losses = 0;
+            self.lost_mtu_probes = 0;
         }
         self.reschedule_after_answer(now);
 
-        // The first reply is not published before the test for stateful firewalls has a result. Keep the status to
-        // report until then.
+        // This host also tests for a stateful firewall on the path to the peer. Until that test has a result, `status`
+        // hides the peer's first reply, and reports the status that is saved here.
         if self.answer.is_none() {
             self.status_before_first_reply = Some(self.status());
         }
@@ -344,16 +352,16 @@ impl PeerState {
         let is_probe_imminent = self.due <= now + FAST_INTERVAL;
         if self.is_slowed_down() && !is_probe_imminent {
             self.due = self.last_probe_at + self.jittered_interval() * self.slowdown;
-            // The peer is not to blame for the extra wait, so its silence counts from one usual interval before that
-            // probe.
+            // The peer cannot answer before it is probed again, so the extra wait must not count as silence. The count
+            // thus starts in the future: one usual interval (`ROUND`, without jitter) before the next probe.
             self.silence_start = self.due - ROUND;
         } else {
             self.silence_start = now;
         }
     }
 
-    /// Handles the `Hello` with which a peer announces that its data plane is up: probes it at once, and restarts the
-    /// grace period before it can count as silent.
+    /// Handles the `Hello` with which a peer announces that its data plane is up: probes it at once, sends it a notice
+    /// with this host's state, and restarts the grace period before it can count as silent.
     ///
     /// `Hello` is unauthenticated, so it counts only once until the peer replies to a probe.
     pub(super) fn handle_hello(&mut self, now: Instant) {
@@ -364,16 +372,18 @@ impl PeerState {
         self.schedule_probe_with_notice(now);
         self.grace_until = now + INITIAL_TIMEOUT;
 
-        // The peer may have been upgraded to a release that answers the test for stateful firewalls.
+        // Repeat the TCP test for stateful firewalls. The peer may have been upgraded to a release that answers it.
         if let Some(tcp) = &mut self.tcp {
             tcp.schedule_attempt(now);
         }
     }
 
-    /// Handles a peer whose host answers heartbeats again after it was silent at `silent_at`. It may have rebooted, so
-    /// unless it has replied to a probe since then, it counts as silent and is probed at once.
-    pub(super) fn handle_return(&mut self, now: Instant, silent_at: Instant) {
-        if self.answer.is_some_and(|answer| answer.at > silent_at) {
+    /// Handles a peer whose kernel answers heartbeats again, after an outage that included the time `down_at`.
+    ///
+    /// The host may have rebooted and lost its eBPF programs. Unless those have replied to a probe since that time,
+    /// they count as silent, and are probed at once.
+    pub(super) fn handle_return(&mut self, now: Instant, down_at: Instant) {
+        if self.answer.is_some_and(|answer| answer.at > down_at) {
             return;
         }
 
@@ -399,8 +409,8 @@ impl PeerState {
     ) -> bool {
         let has_changed = self.peer_vips.map(|(_, known)| known) != served;
         let is_proven = self.verify_proof(now, proof);
-        // Older versions never send a proof, so only their messages are accepted without one.
-        if !is_proven && self.sends_proofs(now) {
+        // Reject a message without a valid proof if this peer is known to send proofs. Older versions never do.
+        if !is_proven && self.peer_sends_proofs(now) {
             return has_changed;
         }
 
@@ -412,7 +422,8 @@ impl PeerState {
             // Reply with our own list of VIPs, which accompanies the probe.
             self.request_probe(now);
         } else if self.state == State::Silent && self.is_slowed_down() {
-            // The peer is alive after all, so cut the long wait short: probe one usual interval after the last time.
+            // The peer is alive after all. In a large cluster its next probe may be far off, so bring that forward to
+            // one usual interval (`ROUND`) after the last one.
             self.request_probe(self.last_probe_at + ROUND);
         }
 
@@ -442,10 +453,12 @@ impl PeerState {
         self.peer_challenge
     }
 
-    /// Whether `proof`, from a message of the peer, echoes our current or previous random challenge, and that has not
-    /// expired. This shows that the source address is not spoofed. If so, the time is recorded.
+    /// Whether `proof`, from a message of the peer, equals our current or previous random challenge. That shows that
+    /// the source address is not spoofed. Records the time of a valid proof.
     pub(super) fn verify_proof(&mut self, now: Instant, proof: u64) -> bool {
         let Challenge { since, current, previous } = self.challenge;
+        // The value 0 means "no proof". A challenge expires after two intervals, which are longer by the factor
+        // `slowdown` in a large cluster.
         let is_valid = proof != 0
             && (proof == current || proof == previous)
             && now - since < 2 * CHALLENGE_INTERVAL * self.slowdown;
@@ -456,7 +469,7 @@ impl PeerState {
     }
 
     /// Whether the peer has recently sent a valid proof. Older versions never do.
-    fn sends_proofs(&self, now: Instant) -> bool {
+    fn peer_sends_proofs(&self, now: Instant) -> bool {
         self.last_proof_at.is_some_and(|at| now - at < NOTICE_LIFETIME * self.slowdown)
     }
 
@@ -472,16 +485,16 @@ impl PeerState {
     /// Whether the next probe must be accompanied by a notice: the message with this host's VIPs and a challenge.
     /// Clears any pending request for one.
     pub(super) fn take_notice_request(&mut self, now: Instant) -> bool {
-        let was_requested = std::mem::take(&mut self.is_notice_requested);
+        let was_requested = std::mem::take(&mut self.must_send_notice);
         // A peer that answers and echoes our challenges needs a notice only when the challenge changes.
-        let is_established = self.state == State::Answered && self.sends_proofs(now);
+        let is_established = self.state == State::Answered && self.peer_sends_proofs(now);
         was_requested || !is_established || now - self.challenge.since >= CHALLENGE_INTERVAL
     }
 
     /// Schedules the next probe for `due`, together with a message about this host's state. If the peer does not
     /// answer, its silence counts from that time at the latest.
     fn schedule_probe_with_notice(&mut self, due: Instant) {
-        self.is_notice_requested = true;
+        self.must_send_notice = true;
         self.due = due;
         self.silence_start = self.silence_start.min(due);
     }
@@ -493,13 +506,13 @@ impl PeerState {
     pub(super) fn handle_goodbye(&mut self, now: Instant, proof: u64) -> bool {
         let is_proven = self.verify_proof(now, proof);
         // Older versions never send a proof, so their notices are taken on trust.
-        if is_proven || !self.sends_proofs(now) {
+        if is_proven || !self.peer_sends_proofs(now) {
             self.mark_as_left(now);
         }
         !is_proven
     }
 
-    /// Marks the peer as stopped, and pauses the probes.
+    /// Marks a peer that has announced its shutdown as `Left`, and pauses its probes for [`GOODBYE_DELAY`].
     fn mark_as_left(&mut self, now: Instant) {
         if self.state != State::Left {
             self.due = now + GOODBYE_DELAY;
@@ -510,8 +523,8 @@ impl PeerState {
         // The peer's eBPF programs answer until they are detached. Such answers must not bring it back into use.
         self.outstanding.clear();
 
-        // Forget our challenge, so that the peer's earlier messages cannot be replayed. Forget too that it echoes
-        // challenges, because it may return as an older version that does not.
+        // Forget our challenge, so that the peer's earlier messages cannot be replayed. Also forget its last proof (the
+        // echo of a challenge), because it may return as an older version that sends none.
         self.challenge = Challenge::none(now);
         self.last_proof_at = None;
     }
@@ -562,7 +575,7 @@ impl PeerState {
             (State::Pending, _) => Probe::Pending,
             (State::Answered, Some(answer)) => {
                 let peer_vips = self.peer_vips.map(|(_, vips)| vips);
-                let has_mtu_black_hole = self.full_size_losses >= MAX_FULL_SIZE_LOSSES;
+                let has_mtu_black_hole = self.lost_mtu_probes >= MAX_FULL_SIZE_LOSSES;
                 Probe::Answered(ProbeReply {
                     narrow: has_mtu_black_hole,
                     paths: self.verifier.paths(),
@@ -584,13 +597,13 @@ impl PeerState {
     /// An unpredictable number, for nonces and jitter.
     fn next_random(&mut self) -> u64 {
         self.random_counter += 1;
-        self.nonces.hash_one(self.random_counter)
+        self.nonce_hasher.hash_one(self.random_counter)
     }
 }
 
-/// Converts the answer of a peer's eBPF programs into a reply. The fields that other tests and messages determine have
-/// their defaults.
+/// Converts the answer of a peer's eBPF programs into a [`ProbeReply`].
 fn probe_reply(message: &Message, received_at: Instant) -> ProbeReply {
+    // `hash` is the version of the peer's hash function, and `digest` identifies its hash seed.
     let Message { hash, digest, age, version, .. } = *message;
     ProbeReply {
         at: received_at,
@@ -599,6 +612,8 @@ fn probe_reply(message: &Message, received_at: Instant) -> ProbeReply {
         digest,
         age,
         stale: false,
+        // `PeerState::status` fills in the rest: whether full-size packets are lost, the results of the path probes,
+        // and the VIPs that the peer serves.
         narrow: false,
         paths: Paths::default(),
         served: None,

@@ -109,16 +109,16 @@ impl Table {
     }
 
     /// Copies the probe status of the peers at `addresses` into `probes`, and removes those that are no longer probed.
-    /// Returns whether anything has changed that receivers need to know.
+    /// Returns whether any status has changed in more than its timestamp.
     fn update_probes(&self, addresses: &BTreeSet<IpAddr>, probes: &mut Probes) -> bool {
         let mut has_changed = false;
         for address in addresses {
-            let data_plane = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
-            has_changed |= match data_plane.map(|data_plane| data_plane.state.status()) {
+            let probed_peer = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
+            has_changed |= match probed_peer.map(|peer| peer.state.status()) {
                 Some(new) => {
                     let old = probes.insert(*address, new);
-                    // `says` compares two results without their timestamps.
-                    old.is_none_or(|old| !old.says(&new))
+                    let is_same_result = old.is_some_and(|old| old.says(&new));
+                    !is_same_result
                 }
                 None => probes.remove(address).is_some(),
             };

@@ -122,25 +122,29 @@ impl Scheduler {
 
         let report_before = state.verifier.report(now);
         for probe in state.verifier.poll(now) {
-            let message = Message { digest, ..message(Kind::PathProbe, probe.nonce) };
-            let frame = path_wire::frame(probe, from, to, &message);
+            let payload = Message { digest, ..message(Kind::PathProbe, probe.nonce) };
+            let frame = path_wire::frame(probe, from, to, &payload);
             self.path_socket.send(probe.hop.interface, &frame);
         }
 
-        // The peer learns a new result from the message that goes with the next probe.
+        // If the results have changed, tell the peer soon. They travel in a message that accompanies an ordinary probe.
         if state.verifier.report(now) != report_before {
             state.request_probe(now);
         }
     }
 
     /// Sends the TCP segments that are due in the test for a stateful firewall between this host and the peer at
-    /// `address`. Only a peer that answers probes is tested, and each segment must quote its configuration digest.
+    /// `address`.
+    ///
+    /// Only a peer that answers probes is tested. Its answers carry its configuration digest, and it ignores a segment
+    /// without that digest.
     pub(super) fn test_tcp(&mut self, address: IpAddr, now: Instant) {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else { return };
         let Some(digest) = state.digest_if_answering() else { return };
         let to = (address, target.port).into();
 
-        // Without a next hop, the attempt goes unanswered.
+        // The test advances even if the peer's MAC address or our source address is unknown. The segments are then
+        // dropped, and the attempt counts as unanswered.
         for segment in state.poll_tcp(now) {
             if let Some(hop) = self.channels.next_hop(address)
                 && let Some(from) = self.sockets.source_for(address)
@@ -161,8 +165,10 @@ impl Scheduler {
 
         let tests_mtu = target.size.is_some();
         let probes = state.poll_probes(now, tests_mtu);
-        // In a small cluster, the next probes of all peers share one wakeup. In a large one, that would be a burst.
-        if self.pace.is_small() {
+        // In a small cluster, round the time of the next probe so that all peers' probes share one wakeup. In a large
+        // one, that would be a burst.
+        let is_small_cluster = self.pace.is_small();
+        if is_small_cluster {
             state.align(now);
         }
         if probes.is_empty() {
@@ -181,10 +187,12 @@ impl Scheduler {
             self.sockets.send_notice(to, &notice.encode(), self.payload);
         }
 
+        // On the wire, a probe is a `Question`.
         for LivenessProbe { nonce, is_full_size } in probes {
             let size = if is_full_size { target.size } else { None };
             self.sockets.send(to, &message(Kind::Question, nonce), size);
         }
+        // The peer's configuration digest is available exactly while the peer answers.
         state.digest_if_answering().is_some()
     }
 
@@ -195,13 +203,16 @@ impl Scheduler {
         let Some(DataPlane { state, .. }) = &mut peer.data_plane else { return };
         let now = Instant::now();
 
-        // The answer to a path probe is no heartbeat, because the probe may have taken another link.
+        // Each `record_answer` returns whether the nonce is one of its own. First try the path probes. Their answers
+        // are no heartbeats, because they may have taken another link.
         if state.verifier.record_answer(now, answer.nonce) {
             return;
         }
+        // Then try the TCP test for stateful firewalls.
         if state.tcp.as_mut().is_some_and(|tcp| tcp.record_answer(now, answer.nonce)) {
             return;
         }
+        // That leaves the liveness probes.
         if state.record_answer(now, answer)
             && let Some(heartbeat) = &mut peer.heartbeat
         {

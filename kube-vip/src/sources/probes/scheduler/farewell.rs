@@ -24,9 +24,12 @@ pub(super) struct Departure {
 }
 
 impl Departure {
-    /// Records whether a peer that replies to our `Goodbye` still forwards packets to this host. Older versions of
-    /// kube-vip never set the flag for that, so any reply from them ends the wait for that peer.
+    /// Records whether a peer that replies to our `Goodbye` still forwards packets to this host. This host delays its
+    /// shutdown while any peer does.
+    ///
+    /// Older versions of kube-vip never set the flag `STILL_FORWARDS`, so any reply from them counts as a no.
     pub(super) fn handle_notice(&mut self, from: IpAddr, notice: Notice, now: Instant) {
+        // Our `Goodbye` carries a random challenge, which a reply echoes in `proof`.
         let is_reply_to_goodbye = notice.proof == self.challenge;
         if !is_reply_to_goodbye {
             return;
@@ -52,6 +55,8 @@ impl Scheduler {
 
         for &address in departure.forwarding_peers.keys() {
             if let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) {
+                // To rule out spoofing, each side echoes the other's random number. `challenge` is ours, for the peer's
+                // reply, and `proof` echoes the peer's.
                 let notice = Notice {
                     kind: Kind::Goodbye,
                     challenge: departure.challenge,
@@ -76,12 +81,15 @@ impl Scheduler {
         let mut forwarding_peers = BTreeMap::new();
         for (address, DataPlane { state, .. }) in self.table.data_planes() {
             // In a large cluster, only the owners of VIPs are waited for, since clients' packets arrive through them.
+            // `pace` knows the cluster's size and those owners, because the probe rates depend on them.
             let is_small_cluster = self.pace.is_small();
             let may_forward = is_small_cluster || self.pace.is_owner(&address);
             if may_forward && state.has_agent() {
+                // The timeout for the peer's reply starts now.
                 forwarding_peers.insert(address, now);
             }
         }
+        // The peers' replies are recognised by their echo of this random number.
         Departure { challenge: random(), forwarding_peers }
     }
 }

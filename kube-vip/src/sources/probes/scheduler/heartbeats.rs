@@ -59,8 +59,9 @@ impl Scheduler {
     fn set_rate(&mut self, host: IpAddr, rate: Rate, now: Instant) -> bool {
         let peer = self.table.get_or_insert(host);
         let Some(heartbeat) = &mut peer.heartbeat else {
-            let placeholder_time = now + IDLE;
-            peer.heartbeat = Some(Heartbeat::new(placeholder_time, rate));
+            // The caller sets the real time of the first heartbeat, so as to stagger those of all new hosts.
+            let far_future = now + IDLE;
+            peer.heartbeat = Some(Heartbeat::new(far_future, rate));
             return true;
         };
 
@@ -71,14 +72,17 @@ impl Scheduler {
     /// Chooses how often `host` gets heartbeats. It is urgent if the election or the forwarding tables depend on it,
     /// and `urgent_hosts` is the number of such hosts.
     fn rate(&self, host: &IpAddr, is_urgent: bool, urgent_hosts: usize) -> Rate {
-        // This is 1 in a small cluster, and grows with the number of peers.
+        // `pace` knows the size of the cluster and the owners of VIPs. Its factor is 1 in a small cluster, and grows
+        // with the number of peers.
         let slowdown = self.pace.factor(host);
         let interval = if !is_urgent {
+            // A host that is not urgent gets at most half the usual rate, which is one heartbeat per `BEAT`.
             2 * BEAT * slowdown
         } else if self.pace.is_owner(host) {
             // A successor must notice an owner's death in time, however many other hosts it probes.
             BEAT
         } else {
+            // With many urgent hosts the interval grows, to limit the total number of heartbeats per second.
             BEAT.max(TIME_PER_HOST * urgent_hosts as u32)
         };
 
@@ -116,7 +120,7 @@ impl Scheduler {
 
         // Read these first, because `poll` advances the heartbeat's state.
         let was_late = heartbeat.liveness() == Liveness::Late;
-        let is_covered_by_probe = has_sent_probe && heartbeat.has_answered_last();
+        let is_covered_by_probe = has_sent_probe && heartbeat.has_answered_latest_heartbeat();
 
         let last_message = self.inputs.messages.borrow().get(&address).copied();
         let probes = heartbeat.poll(now, last_message);
@@ -128,8 +132,8 @@ impl Scheduler {
             self.channels.ping(address);
         }
         if probes.channels.contains(&Channel::DataPlane) {
-            // The port of a peer's secondary address is not known. It is the same as ours, because agents that share a
-            // Lease have the same port.
+            // A peer's secondary address has no `data_plane` entry, so its port is not known. Ours is used instead,
+            // because agents that share a Lease have the same port.
             let port =
                 peer.data_plane.as_ref().map_or(self.port, |data_plane| data_plane.target.port);
             self.sockets.send((address, port).into(), &self.channels.heartbeat_message(), None);
@@ -138,12 +142,15 @@ impl Scheduler {
             heartbeat.record_arp_request();
         }
 
+        // `poll` has scheduled a retry. Unless quick retries are under way, stretch that to the host's usual interval,
+        // or to the pause for a host that is down.
         let is_down = heartbeat.liveness() == Liveness::Down;
         let pause =
             if is_down { pause_for_down_host(&self.results) } else { heartbeat.rate.interval };
-        heartbeat.back_off(now + pause);
+        heartbeat.postpone_unless_retrying(now + pause);
 
-        // If the owner of a VIP in a large cluster has just gone down, it may be this host that is cut off.
+        // If the owner of a VIP in a large cluster has just gone down, it may be this host that is cut off. `pace`
+        // lists the owners only in a large cluster.
         if was_late && is_down && self.pace.is_owner(&address) {
             self.check_all_hosts(now);
         }

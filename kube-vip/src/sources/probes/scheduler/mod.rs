@@ -72,12 +72,13 @@ impl Scheduler {
     pub(super) async fn run(mut self, mut notices: mpsc::Receiver<(Kind, oneshot::Sender<bool>)>) {
         let mut targets = self.inputs.targets.clone();
         let mut tcp_test_enabled = self.inputs.tests_tcp.subscribe();
-        let mut pace = self.inputs.pace.subscribe();
+        // The pace says how much less often to probe in a large cluster. `self.pace` holds its latest value.
+        let mut pace_updates = self.inputs.pace.subscribe();
         let mut wanted_heartbeats = self.inputs.heartbeats.subscribe();
-        let mut returned_hosts = self.inputs.returned.subscribe();
+        let mut hosts_back_from_outage = self.inputs.returned.subscribe();
         let mut own_digest = self.inputs.digests.own.subscribe();
         // Have the loop apply the initial pace and digest.
-        pace.mark_changed();
+        pace_updates.mark_changed();
         own_digest.mark_changed();
         self.set_targets(&targets.borrow_and_update().clone());
 
@@ -90,10 +91,11 @@ impl Scheduler {
                 last_pass = now;
                 self.send_due_probes(now);
             }
+            // Publish the results, and update the peers' due times.
             self.table.commit(&self.results, Instant::now());
 
-            // In a large cluster, a pause between passes collects the probes into batches. It must not delay the
-            // retry of a heartbeat. The replies to pings are then read once per pass, instead of on arrival.
+            // In a large cluster, a pause between passes collects the probes into batches. It must not delay the retry
+            // of a heartbeat. The replies to pings are then read only by `send_due_probes`, instead of on arrival.
             let pause = self.pace.pause().min(RETRY);
             let is_batching = !pause.is_zero();
             let next_probe = self.table.next_due().unwrap_or(now + IDLE);
@@ -103,8 +105,8 @@ impl Scheduler {
                 // Apply changed inputs first, so that a `Hello` or `Goodbye` reaches the peers that were just added.
                 biased;
                 () = self.results.probes.closed() => return,
-                Ok(()) = pace.changed() => {
-                    self.pace = pace.borrow_and_update().clone();
+                Ok(()) = pace_updates.changed() => {
+                    self.pace = pace_updates.borrow_and_update().clone();
                     self.apply_pace();
                     // The heartbeats' intervals depend on the pace too, so have them set again.
                     wanted_heartbeats.mark_changed();
@@ -119,8 +121,8 @@ impl Scheduler {
                     let wanted_heartbeats = wanted_heartbeats.borrow_and_update().clone();
                     self.set_heartbeats(&wanted_heartbeats);
                 }
-                Ok(()) = returned_hosts.changed() => {
-                    self.handle_returned_hosts(&returned_hosts.borrow_and_update());
+                Ok(()) = hosts_back_from_outage.changed() => {
+                    self.handle_returned_hosts(&hosts_back_from_outage.borrow_and_update());
                 }
                 Ok(()) = own_digest.changed() => {
                     self.payload.endpoints = *own_digest.borrow_and_update();
@@ -133,6 +135,7 @@ impl Scheduler {
                 (from, message, payload) = self.sockets.receive() => {
                     self.handle_message(from, &message, payload);
                 }
+                // A ping socket has a reply.
                 () = self.channels.readable(), if !is_batching => self.read_pings(Instant::now()),
                 () = timer.sleep_until(next_pass) => {}
             }
@@ -170,15 +173,16 @@ impl Scheduler {
         }
     }
 
-    /// Dispatches a message from the peer port. It is either from a peer's agent, or an answer of its eBPF programs to
-    /// a heartbeat or to some other probe.
+    /// Dispatches a message that has arrived at the peer port. `payload` is the data that follows it in a notice.
     fn handle_message(&mut self, from: IpAddr, message: &Message, payload: Payload) {
         if message.kind != Kind::Answer {
+            // The message is a notice from the peer's agent.
             self.handle_notice(from, message, payload);
         } else if let Some(round_trip) = self.channels.round_trip(message) {
-            // Only a heartbeat's nonce yields a round-trip time.
+            // The peer's eBPF programs have answered a heartbeat. Only a heartbeat's nonce yields a round-trip time.
             self.handle_heartbeat_answer(from, Channel::DataPlane, round_trip, Instant::now());
         } else {
+            // They have answered some other kind of probe.
             self.handle_answer(from, message);
         }
     }

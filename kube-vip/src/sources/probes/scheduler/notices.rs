@@ -60,6 +60,7 @@ impl Scheduler {
     /// To rule out spoofing, each agent sends a random challenge that the other echoes as proof. This replies if the
     /// message carries a challenge, or if it lacks a valid proof and so the peer must be challenged.
     pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, payload: Payload) {
+        // `DataPlane` holds the state of probing this peer. Messages from hosts that are not probed are ignored.
         let Some(DataPlane { state, .. }) = self.table.data_plane_mut(from) else { return };
         let now = Instant::now();
         let notice = Notice::decode(message);
@@ -69,8 +70,9 @@ impl Scheduler {
             departure.handle_notice(from, notice, now);
         }
 
+        // The handlers of `Goodbye` and `Serves` return true if the peer must be challenged for a valid proof.
         let must_challenge = match notice.kind {
-            // Probes reach user space only while this host's eBPF program is not attached.
+            // These kinds belong to probes, which reach user space only while this host's eBPF program is not attached.
             Kind::Question | Kind::PathProbe | Kind::Answer => return,
             Kind::Hello => {
                 state.handle_hello(now);
@@ -87,8 +89,8 @@ impl Scheduler {
             }
         };
 
-        // Our routine messages echo the stored challenge. That of a `Goodbye` is not stored, because the stopping peer
-        // would take such an echo to mean that this host no longer forwards to it.
+        // Store the peer's challenge, so that our routine messages echo it. A `Goodbye` is the exception: the stopping
+        // peer would take the echo in a routine message to mean that this host no longer forwards to it.
         let is_challenged = notice.challenge != NO_CHALLENGE;
         if is_challenged && notice.kind != Kind::Goodbye {
             state.record_challenge(notice.challenge);
@@ -98,8 +100,8 @@ impl Scheduler {
         }
     }
 
-    /// Answers a `notice` from the agent at `peer`, echoing its random challenge to prove this host's address. With
-    /// `must_challenge`, the reply carries a challenge of our own.
+    /// Answers a `notice` from the agent at `peer`. The reply echoes the notice's random challenge, which proves that
+    /// our source address is not spoofed. With `must_challenge`, it also carries a challenge of our own.
     ///
     /// The reply to a `Goodbye` also says whether this host still forwards packets to the stopping peer, which waits
     /// for that to end.
@@ -110,11 +112,14 @@ impl Scheduler {
         must_challenge: bool,
         now: Instant,
     ) {
+        // The reply is a `Goodbye` if this host is stopping. Otherwise it is a `Serves`, with our VIPs in
+        // `self.payload`.
         let kind = self.routine_notice_kind();
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(peer) else { return };
 
         let mut flags = path_result_flags(state, now);
         if notice.kind == Kind::Goodbye {
+            // `departure` is this host's own shutdown. `departed` lists the stopping peers that have left our tables.
             let is_stopping_too = self.departure.is_some();
             let is_out_of_tables = self.inputs.departed.borrow().contains(&peer);
             if !is_stopping_too && !is_out_of_tables {
@@ -127,14 +132,16 @@ impl Scheduler {
         self.sockets.send_notice((peer, target.port).into(), &reply.encode(), self.payload);
     }
 
-    /// Sends the peers a notice with `self.payload`, after the digest of this host's endpoints in it has changed.
+    /// Tells the peers the new digest of this host's endpoints, which the caller has stored in `self.payload`.
     ///
     /// In a large cluster, only the owners of VIPs are told at once. The others learn it with their next probe.
     pub(super) fn announce_endpoint_digest(&self) {
         let now = Instant::now();
         let is_small_cluster = self.pace.is_small();
         for (address, DataPlane { target, state }) in self.table.data_planes() {
-            if is_small_cluster || self.pace.is_owner(&address) {
+            let owns_vip = self.pace.is_owner(&address);
+            if is_small_cluster || owns_vip {
+                // Echoing the peer's random challenge proves our address. No reply is needed, so we send no challenge.
                 let notice = Notice {
                     kind: self.routine_notice_kind(),
                     challenge: NO_CHALLENGE,
@@ -147,9 +154,11 @@ impl Scheduler {
         }
     }
 
-    /// Sends every peer a notice of this kind that carries nothing but the echo of that peer's challenge.
+    /// Sends every probed peer an empty notice of this kind. Its `proof` echoes the peer's random challenge, to show
+    /// that our address is not spoofed. It has no challenge of its own, so it asks for no reply.
     pub(super) fn send_to_all(&self, kind: Kind) {
-        // The owners of VIPs forward to this host, so they must hear first. `false` sorts before `true`.
+        // The owners of VIPs forward to this host, so they must hear first. `pace` lists them in a large cluster.
+        // `false` sorts before `true`.
         let mut peers: Vec<_> = self.table.data_planes().collect();
         peers.sort_by_key(|(address, _)| !self.pace.is_owner(address));
 

@@ -122,14 +122,15 @@ impl TcpTest {
     /// Advances the test for a stateful firewall if it is due, and returns the TCP segments to send now. `slowdown`
     /// multiplies the interval between attempts.
     ///
-    /// An attempt sends a SYN and then an ACK, as a forwarded connection does whose SYN-ACK takes another way. A
-    /// stateful firewall drops that ACK.
+    /// An attempt imitates a forwarded connection, whose SYN-ACK takes another way: it sends a SYN and then an ACK. A
+    /// stateful firewall that has seen no SYN-ACK drops that ACK.
     pub(super) fn poll(&mut self, now: Instant, slowdown: u32) -> Vec<Segment> {
         if now < self.due {
             return Vec::new();
         }
 
-        // The peer is not used before the first result, so that result is awaited only for a limited time.
+        // No traffic is forwarded to the peer while this test's first result is awaited. So stop waiting after
+        // `MAX_DELAY`, and use a short timeout until then. Later, an answer may take a second (`ROUND`).
         let first_poll = *self.first_poll.get_or_insert(now);
         if now - first_poll >= MAX_DELAY {
             self.awaits_first_result = false;
@@ -160,7 +161,8 @@ impl TcpTest {
 
         let interval = self.record_outcome(now, &attempt);
         self.due = now + interval * slowdown;
-        // A lost ACK is no result until further attempts have confirmed or refuted it.
+        // The test has a result unless the path is suspect. A path is suspect after a lost ACK, until further attempts
+        // have confirmed or refuted the loss.
         if !self.path.is_suspect() {
             self.awaits_first_result = false;
         }
@@ -169,8 +171,9 @@ impl TcpTest {
 
     /// Begins an attempt of the test for a stateful firewall, and returns the SYN to send.
     ///
-    /// If the path has lost an ACK before, an extra SYN goes first. It asks the peer to send a SYN-ACK elsewhere, as a
-    /// backend would to its client. A firewall that both hosts share sees that SYN-ACK, and then passes our ACK.
+    /// After a lost ACK, `requests_syn_ack` is set, and an extra SYN goes first. The peer answers it with a SYN-ACK
+    /// that leaves the peer but never reaches this host, like a backend's reply to a client. A firewall that both hosts
+    /// share then sees a complete handshake, so it passes our ACK.
     fn begin_attempt(&mut self) -> Vec<Segment> {
         let attempt = Attempt { connection: random(), has_sent_ack: false, answered: Vec::new() };
         let attempt = self.attempt.insert(attempt);
@@ -184,6 +187,9 @@ impl TcpTest {
 
     /// Records the outcome of an attempt to send the peer a SYN, an ACK and the SYN again, as a test for a stateful
     /// firewall. Returns the time until the next attempt, which is zero while the result is in doubt.
+    ///
+    /// A lost ACK makes the path suspect, and repeated losses mark it as blocked. After a loss, attempts also ask the
+    /// peer to emit a SYN-ACK, which opens a firewall that both hosts share.
     fn record_outcome(&mut self, now: Instant, attempt: &Attempt) -> Duration {
         if attempt.answered.contains(&Step::Ack) {
             self.path.record_success(now);
@@ -223,8 +229,8 @@ impl TcpTest {
 
         if !attempt.answered.contains(&segment.step) {
             attempt.answered.push(segment.step);
-            // An answer makes the attempt's next stage due. The repeated SYN was sent right after the ACK and may have
-            // overtaken it, so in that case the ACK's answer gets a moment to arrive.
+            // An answer lets the attempt continue at once. The exception is the answer to the repeated SYN, which may
+            // have overtaken the answer to the ACK. That one gets a moment to arrive.
             let wait =
                 if segment.step == Step::RepeatedSyn { REORDERING_WAIT } else { Duration::ZERO };
             self.due = self.due.min(now + wait);

@@ -26,13 +26,15 @@ pub(in crate::sources::probes) fn frame(
     to: SocketAddr,
     digest: u64,
 ) -> Vec<u8> {
-    // The receiver either confirms the segment to our UDP port, or emits a SYN-ACK. Inside TCP, the message's `age`
-    // field is reused to say which.
+    // The message's `age` field is reused to tell the receiver what to do. It holds either the UDP port to which a
+    // confirmation is to be sent, or the special value `SEND_SYN_ACK`.
     let wants_syn_ack = segment.step == Step::SynRequestingSynAck;
-    let reply_to = if wants_syn_ack { SEND_SYN_ACK } else { from.port().into() };
-    let question = Message { digest, age: reply_to, ..message(Kind::Question, segment.nonce()) };
+    let port_or_command = if wants_syn_ack { SEND_SYN_ACK } else { from.port().into() };
+    let question =
+        Message { digest, age: port_or_command, ..message(Kind::Question, segment.nonce()) };
 
-    // `connection` is random. Its upper half chooses the source port, and its lower half is the sequence number.
+    // `connection` is a random number that identifies the attempt. Its upper half chooses the source port, and its
+    // lower half is the sequence number.
     let port_offset = (segment.connection >> 32) % SOURCE_PORTS.len() as u64;
     let source = SocketAddr::new(from.ip(), SOURCE_PORTS.start + port_offset as u16);
 

@@ -83,24 +83,24 @@ struct RoundResults {
     direct: Option<bool>,
     other_links: Option<bool>,
     tunnel: Option<bool>,
-    replies: Option<bool>,
+    from_vip: Option<bool>,
 }
 
 impl RoundResults {
     /// Summarises the probes of a round by path. A path passes if all its probes were answered. The probes from
     /// Services' VIPs are an exception: one answer among them is enough, so that one unusable address does not block
     /// the others.
-    fn of(round: &[PathProbe]) -> Self {
+    fn from_probes(round: &[PathProbe]) -> Self {
         let mut results = Self::default();
         let mut has_probed_service = false;
         let mut any_service_answered = false;
         for &PathProbe { traffic, answered, .. } in round {
             match traffic {
                 Traffic::Baseline => results.baseline = answered,
-                Traffic::Direct => require_answer(&mut results.direct, answered),
-                Traffic::OtherLink => require_answer(&mut results.other_links, answered),
-                Traffic::Tunnel => require_answer(&mut results.tunnel, answered),
-                Traffic::FromVip(_) => require_answer(&mut results.replies, answered),
+                Traffic::Direct => merge_answer(&mut results.direct, answered),
+                Traffic::OtherLink => merge_answer(&mut results.other_links, answered),
+                Traffic::Tunnel => merge_answer(&mut results.tunnel, answered),
+                Traffic::FromVip(_) => merge_answer(&mut results.from_vip, answered),
                 Traffic::FromServiceVip(_) => {
                     has_probed_service = true;
                     any_service_answered |= answered;
@@ -109,14 +109,14 @@ impl RoundResults {
         }
 
         if has_probed_service {
-            require_answer(&mut results.replies, any_service_answered);
+            merge_answer(&mut results.from_vip, any_service_answered);
         }
         results
     }
 }
 
 /// Adds a probe to its path's result, which passes only if all its probes were answered.
-fn require_answer(has_passed: &mut Option<bool>, answered: bool) {
+fn merge_answer(has_passed: &mut Option<bool>, answered: bool) {
     *has_passed = Some(answered && has_passed.unwrap_or(true));
 }
 
@@ -133,7 +133,7 @@ pub(super) struct Verifier {
     direct: Hysteresis,
     other_links: Hysteresis,
     tunnel: Hysteresis,
-    replies: Hysteresis,
+    from_vip: Hysteresis,
     peer_report: Option<PathReport>,
     unreported_since: Option<Instant>,
     /// Until then, the previous agent's results count even without a target. Only the first plan sets one.
@@ -152,7 +152,7 @@ impl Verifier {
             direct: Hysteresis::default(),
             other_links: Hysteresis::default(),
             tunnel: Hysteresis::default(),
-            replies: Hysteresis::default(),
+            from_vip: Hysteresis::default(),
             peer_report: None,
             unreported_since: None,
             inherited_until: None,
@@ -166,7 +166,7 @@ impl Verifier {
             (Blockage::Direct, &mut self.direct),
             (Blockage::OtherLinks, &mut self.other_links),
             (Blockage::Tunnel, &mut self.tunnel),
-            (Blockage::Replies, &mut self.replies),
+            (Blockage::Replies, &mut self.from_vip),
         ] {
             if blockages.contains(&blockage) {
                 *path = Hysteresis::blocked();
@@ -192,7 +192,8 @@ impl Verifier {
             return false;
         }
 
-        // An added link has not been verified, so the other links start again as unknown.
+        // `other_links` is one shared state for all links besides the default one. If it says that they work, it
+        // becomes unknown again, because the added link has not been verified. A blocked state stays.
         if let Some(old) = &self.target
             && let Some(new) = target
             && new.other_links.len() > old.other_links.len()
@@ -264,7 +265,7 @@ impl Verifier {
     /// Returns the time until the next routine round of path probes, with 10% jitter. In a large cluster it is
     /// multiplied by the slowdown factor, which is capped while the peer is silent or a path is blocked.
     fn interval(&self) -> Duration {
-        let paths = [&self.direct, &self.other_links, &self.tunnel, &self.replies];
+        let paths = [&self.direct, &self.other_links, &self.tunnel, &self.from_vip];
         let is_blocked = paths.iter().any(|path| path.state() == PathState::Blocked);
         let slowdown = if self.has_answered_baseline && !is_blocked {
             self.slowdown
@@ -290,19 +291,21 @@ impl Verifier {
                 probes.push((Traffic::Tunnel, target.hop));
             }
             probes.extend(target.other_links.iter().map(|hop| (Traffic::OtherLink, *hop)));
+            // `vips` are those of the configured load balancers, and `service_vips` those of Services.
             probes.extend(target.vips.iter().map(|(vip, hop)| (Traffic::FromVip(*vip), *hop)));
 
             // An answer for any one Service's VIP shows that this host can send from such addresses. So only the first
             // is probed while that works, and all of them otherwise.
-            let replies_work =
-                self.replies.state() == PathState::Open && !self.replies.is_suspect();
-            let limit = if replies_work { 1 } else { usize::MAX };
+            let can_send_from_vips =
+                self.from_vip.state() == PathState::Open && !self.from_vip.is_suspect();
+            let limit = if can_send_from_vips { 1 } else { usize::MAX };
             for (vip, hop) in target.service_vips.iter().take(limit) {
                 probes.push((Traffic::FromServiceVip(*vip), *hop));
             }
         }
 
-        // The baseline probe goes last, so that a full queue drops it rather than the others.
+        // The baseline probe goes last, so that a full queue drops it rather than the others. Its loss only voids the
+        // round, whereas theirs would count against a path.
         probes.push((Traffic::Baseline, target.hop));
         probes
     }
@@ -312,7 +315,7 @@ impl Verifier {
     ///
     /// Each round has a baseline probe: an ordinary packet, which shows whether the peer answers at all.
     fn evaluate(&mut self, now: Instant, round: &[PathProbe]) -> bool {
-        let results = RoundResults::of(round);
+        let results = RoundResults::from_probes(round);
         let had_only_baseline = !self.has_answered_baseline;
         self.has_answered_baseline = results.baseline;
         // Until the peer answers the baseline probe, no other is sent. Once it does, the paths are probed at once.
@@ -341,7 +344,7 @@ impl Verifier {
             (&mut self.direct, results.direct, LossLimits::USUAL),
             (&mut self.other_links, results.other_links, LossLimits::OTHER_LINKS),
             (&mut self.tunnel, results.tunnel, LossLimits::TUNNEL),
-            (&mut self.replies, results.replies, LossLimits::USUAL),
+            (&mut self.from_vip, results.from_vip, LossLimits::USUAL),
         ] {
             match has_passed {
                 // The path was not probed, so its state becomes unknown.
@@ -385,7 +388,7 @@ impl Verifier {
             Traffic::Direct => self.direct.record_late_answer(),
             Traffic::OtherLink => self.other_links.record_late_answer(),
             Traffic::Tunnel => self.tunnel.record_late_answer(),
-            Traffic::FromVip(_) | Traffic::FromServiceVip(_) => self.replies.record_late_answer(),
+            Traffic::FromVip(_) | Traffic::FromServiceVip(_) => self.from_vip.record_late_answer(),
         }
         true
     }
@@ -396,14 +399,14 @@ impl Verifier {
         let target = self.target.as_ref()?;
         let has_vips = !target.vips.is_empty() || !target.service_vips.is_empty();
         let awaits_direct = target.on_link && self.direct.state() == PathState::Unknown;
-        let awaits_replies = has_vips && self.replies.state() == PathState::Unknown;
+        let awaits_replies = has_vips && self.from_vip.state() == PathState::Unknown;
         if awaits_direct || awaits_replies {
             return None;
         }
 
         Some(PathReport {
             needs_tunnel: !target.on_link || self.direct.was_recently_blocked(now),
-            replies_blocked: self.replies.state() == PathState::Blocked,
+            replies_blocked: self.from_vip.state() == PathState::Blocked,
         })
     }
 
@@ -426,14 +429,16 @@ impl Verifier {
     /// The current state of each path to the peer, together with what the peer has reported about its own probes.
     pub(super) fn paths(&self) -> Paths {
         let report = self.peer_report;
+        // Without a `target`, no paths are probed. Their states then count only if the previous agent has saved them.
         let has_previous_agents_results = self.inherited_until.is_some();
         if self.target.is_none() && !has_previous_agents_results {
             return Paths { report, ..Paths::default() };
         }
 
         let direct = self.direct.state();
-        // A peer that neither answers path probes nor sends reports may have been downgraded to an older version.
-        // Those refuse tunnels from hosts on their own link, so a tunnel cannot replace a blocked direct path.
+        // The baseline is the path probe that is an ordinary packet. A peer that neither answers it nor sends reports
+        // may have been downgraded to an older version. Those refuse tunnels from hosts on their own link, so a tunnel
+        // cannot replace a blocked direct path.
         let may_be_older_version = !self.has_answered_baseline && report.is_none();
         let refuses_tunnel = direct == PathState::Blocked && may_be_older_version;
         let tunnel = if refuses_tunnel { PathState::Blocked } else { self.tunnel.state() };
@@ -441,8 +446,8 @@ impl Verifier {
             direct,
             other_links: self.other_links.state(),
             tunnel,
-            // Backends send their replies from the VIP.
-            from_vip: self.replies.state(),
+            // The path of the backends' replies, which have a VIP as their source address.
+            from_vip: self.from_vip.state(),
             report,
         }
     }
