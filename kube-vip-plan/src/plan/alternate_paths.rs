@@ -55,8 +55,10 @@ fn forced_tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths
             hop4: tunnel_hop(view, peer, node, IPV4),
             hop6: tunnel_hop(view, peer, node, IPV6),
         };
+        // A peer that is not on a local link gets no next hop from `tunnel_hop`, and is skipped here.
         if path.hop4.is_some() || path.hop6.is_some() {
-            tunnels.push((AlternatePath::tunnel(&peer.id), path));
+            let path_name = AlternatePath::tunnel(&peer.id);
+            tunnels.push((path_name, path));
         }
     }
     AlternatePaths::from_iter(tunnels)

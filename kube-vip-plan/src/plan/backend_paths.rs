@@ -113,7 +113,7 @@ impl<'a> Topology<'a> {
             v4: vip.is_ipv4(),
             interface: config.interface_of(&vip),
             preserves_client_ip: nat::preserves_client_ip(balancer),
-            avoids_blocked_peers: self.blocked_peers.must_be_avoided_by(self.view, balancer),
+            avoids_blocked_peers: self.blocked_peers.applies_to(self.view, balancer),
         };
         let mut cache = self.path_cache.borrow_mut();
         let paths =
@@ -166,8 +166,9 @@ impl<'a> Topology<'a> {
         peer: &Peer,
         v4: bool,
     ) -> Option<String> {
-        peers::unusable_reason_for(self.view, self.seed, balancer, peer, v4)
-            .or_else(|| self.blocked_peers.reason(self.view, balancer, peer, v4))
+        peers::unusable_reason_for_balancer(self.view, self.seed, balancer, peer, v4).or_else(
+            || self.blocked_peers.describe_blocking_firewall(self.view, balancer, peer, v4),
+        )
     }
 
     /// Finds the host on which a backend runs, and the path by which packets for `vip` get there. The result has no
@@ -242,8 +243,9 @@ impl<'a> Topology<'a> {
         if view.config.wireguard.is_some() {
             return wireguard::forwarding_path(view, balancer);
         }
-        // `view.forwards` is set only if the data plane is nftables instead of eBPF.
-        if let Some(ip_forwarding) = &view.forwards
+        // Only the nftables data plane depends on the kernel's IP forwarding, so this state is `None` with eBPF.
+        let ip_forwarding_for_nftables = &view.forwards;
+        if let Some(ip_forwarding) = ip_forwarding_for_nftables
             && method != Forwarding::Local
         {
             return nat::nftables_path(view, ip_forwarding, backend.address);

@@ -71,14 +71,18 @@ impl<'a> Changes<'a> {
 
 /// The VIPs whose election result or configuration differs between the views; `None` if there are too many.
 fn changed_vips(old: &View, new: &View) -> Option<BTreeSet<IpAddr>> {
+    // `standings` has this host's role in each VIP's election.
     let with_new_role = old.standings.changes(&new.standings).map(|change| change.key);
     let reconfigured = old.config.vips.differences(&new.config.vips);
     let mut vips = collect_bounded(with_new_role.chain(reconfigured).copied())?;
 
-    // A VIP's "reach" is the further interfaces that answer for it, and the aggregate routes announced for it.
-    let old_reaches = old.config.features.reaches();
-    let new_reaches = new.config.features.reaches();
-    vips.extend(old_reaches.changes(&new_reaches).map(|change| *change.key));
+    // A VIP can also be announced on further interfaces, or by aggregate routes. Changes to those settings do not count
+    // towards the limit.
+    let old_extra_announcements = old.config.features.reaches();
+    let new_extra_announcements = new.config.features.reaches();
+    vips.extend(
+        old_extra_announcements.changes(&new_extra_announcements).map(|change| *change.key),
+    );
 
     Some(BTreeSet::from_iter(vips))
 }
@@ -101,10 +105,14 @@ fn changed_services<'a>(
         }
     }
 
-    // A VIP is added or removed only with a change of its Services, which are in `changed` already.
-    let mut lasting_vips = Vec::from_iter(changed_vips);
-    lasting_vips.retain(|vip| old.config.vips.contains(vip) == new.config.vips.contains(vip));
-    add_services_using(new, &lasting_vips, &mut changed);
+    // Skip the VIPs that were added or removed. That happens only with a change of their Services, which are in
+    // `changed` already.
+    let mut other_vips = Vec::from_iter(changed_vips);
+    other_vips.retain(|vip| {
+        let was_added_or_removed = old.config.vips.contains(vip) != new.config.vips.contains(vip);
+        !was_added_or_removed
+    });
+    add_services_using(new, &other_vips, &mut changed);
 
     Some(changed)
 }

@@ -69,10 +69,11 @@ fn plan_dataplane(
     last: Option<PreviousPlan<'_>>,
     changes: Option<&Changes<'_>>,
 ) -> DataPlane {
-    // Peers that have stopped answering keep their last known next hops.
-    let view_with_last_hops = silent_hosts::with_last_hops(view);
-    let nodes = nodes::plan(&view_with_last_hops);
-    let alternate_paths = alternate_paths::plan(&view_with_last_hops, &nodes);
+    // Peers that have stopped answering keep their last known next hops, for their open connections. Only the entries
+    // of hosts are planned from this view. Everything else uses the current one.
+    let view_with_last_known_hops = silent_hosts::with_last_known_next_hops(view);
+    let nodes = nodes::plan(&view_with_last_known_hops);
+    let alternate_paths = alternate_paths::plan(&view_with_last_known_hops, &nodes);
 
     let topology = Topology::new(view, &nodes, &alternate_paths, &vips);
     let (frontends, nat_hops) = frontends::plan(&topology, last, changes);
@@ -81,24 +82,28 @@ fn plan_dataplane(
         clients: plan_local_clients(view, &frontends, &vips),
         uplinks: uplinks::plan(view),
         reply_devices: reply_devices::plan(view),
-        senders: nodes::hosts_by_mac(&view_with_last_hops),
+        // Identifies the host that has sent a frame.
+        senders: nodes::hosts_by_mac(&view_with_last_known_hops),
         service_proxy_ports: frontends::service_proxy_ports(view, &vips, last),
         hop_sources: nat::plan_source_addresses(view),
         mss: mss::plan(view, &nodes, &alternate_paths),
+        // These peers have no eBPF programs, so they must not be offered segments of unknown connections.
         stopped: frontends::paths_to_stopped_peers(view, &alternate_paths),
         vips,
         frontends,
         hops: nat_hops,
         nodes,
+        // The paths to peers besides the default ones: forced tunnels, and other links.
         detours: alternate_paths,
         ..dataplane_settings(view, address_count)
     }
 }
 
-/// A data plane with only its plain settings filled in. `address_count` is the number of addresses that this host
-/// assigns to its interfaces.
+/// Returns a data plane that has only its scalar settings, such as timeouts and flags, and no tables. `address_count`
+/// is the number of addresses that this host assigns to its interfaces.
 fn dataplane_settings(view: &View, address_count: usize) -> DataPlane {
     let config = &view.config;
+    // With a Lease or VRRP, a host that is not in the list of peers can win a VIP's election.
     let may_have_unknown_owners = config.election.is_by_lease() || config.election.vrrp().is_some();
     let has_peers = !config.remote_peers.is_empty();
     let has_service_ports = !view.ports.is_empty();
@@ -111,9 +116,11 @@ fn dataplane_settings(view: &View, address_count: usize) -> DataPlane {
         abandoned_after: config.abandoned_after,
         addresses_expire: addresses_expire(config, address_count),
         routes_expire: routes_expire(view),
+        // This host may be partitioned from its peers.
         cut_off: view.cut_off,
         drain_timeout: config.drain_timeout,
         probe_port: if has_peers { config.local_peer.port } else { 0 },
+        // The flow hash's seed serves as the digest. Peers compare it to see whether they compute the same tables.
         digest: seed::from_view(view),
         replicates: replicates_flows(config, has_service_ports),
         ..DataPlane::default()
@@ -124,10 +131,13 @@ fn dataplane_settings(view: &View, address_count: usize) -> DataPlane {
 fn plan_local_clients(view: &View, frontends: &Frontends, vips: &Vips) -> Clients {
     let config = &view.config;
     Clients {
+        // Selects the processes whose sockets are redirected.
         whose: config.local_clients,
-        // A connected UDP socket would stick to a deleted Pod, whereas a service proxy moves its flow.
+        // Leave UDP to the service proxy, if there is one. A redirected, connected UDP socket would stick to a deleted
+        // Pod, whereas the proxy moves its flow.
         leaves_udp: view.has_service_proxy,
         cgroup: config.cgroup_root.clone(),
+        // No local process listens on these ports, so local clients can reach them only through redirection.
         ports: frontends::ports_without_listener(config, frontends, vips),
     }
 }
@@ -168,9 +178,10 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
         return false;
     }
 
-    // Keep the index of the backends' subnets up to date.
+    // Keep the index of the backends' subnets up to date. `view` still has each port's old load balancer.
     for (port, new) in changed {
-        desired.networks.replace_balancer(view.ports.get(port), Some(new));
+        let old = view.ports.get(port);
+        desired.networks.replace_balancer(old, Some(new));
     }
     true
 }
@@ -222,6 +233,8 @@ fn replicates_flows(config: &Config, has_service_ports: bool) -> bool {
         Election::Quorum(_) => !config.single_node,
         // The peers are known only if there is load balancing.
         Election::Lease { .. } => has_service_ports || has_load_balancers,
+        // With VRRP, configuring a shared secret turns replication on. In Kubernetes, where the peers are `discovered`
+        // from the Nodes, having a load balancer is enough.
         Election::Vrrp(vrrp) => vrrp.secret.is_some() || (vrrp.discovered && has_load_balancers),
         Election::File => false,
     }

@@ -380,7 +380,7 @@ pub struct Pods {
 pub type NodePaths = BTreeMap<String, ForwardingPath>;
 
 impl Frontend {
-    /// All backends of the frontend's IP family, ready or not.
+    /// Returns all backends of the frontend's IP family, ready or not.
     ///
     /// A frontend may store Pods in compact form, as a list in `pods` with one path per node. They are expanded here,
     /// and merged with the entries of `backends`.
@@ -391,6 +391,7 @@ impl Frontend {
 
         let mut backends = Vec::new();
         for pod in balancer.backends.iter().filter(|pod| pod.address.is_ipv4() == *v4) {
+            // The compact form is used only if every Pod has a node with a path, so these two lookups skip none.
             let Some(node) = pod.node.as_deref() else { continue };
             let Some(path) = paths.get(node) else { continue };
 

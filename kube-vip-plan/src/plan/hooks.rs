@@ -190,6 +190,7 @@ fn driver_obstacle(driver: &str) -> Option<Obstacle> {
         if driver.is_empty() { "its driver".to_owned() } else { format!("driver {driver}") };
     let reason =
         format!("{driver} may reset the link when XDP attaches; set xdpMode: native to try it");
+    // The risk lies only in attaching or detaching. So a native program that an earlier agent has attached may stay.
     Some(Obstacle { reason, keeps_native: true })
 }
 

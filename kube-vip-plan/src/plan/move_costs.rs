@@ -36,12 +36,12 @@ impl fmt::Display for MoveCost {
 /// Finds the Leases that cannot move to another node without ending connections, each with one example of such
 /// connections.
 ///
-/// `with_proxy_connections` lists the ports that kube-vip balances, but that still have open connections through the
-/// service proxy.
+/// `ports_with_proxy_connections` lists the ports that kube-vip balances, but that still have open connections through
+/// the service proxy.
 pub fn move_costs(
     view: &View,
     dataplane: &DataPlane,
-    with_proxy_connections: &BTreeSet<TransportAddr>,
+    ports_with_proxy_connections: &BTreeSet<TransportAddr>,
 ) -> MoveCosts {
     let vips = &view.config.vips;
     let mut costs = BTreeMap::new();
@@ -50,14 +50,15 @@ pub fn move_costs(
     // `Everyone` is anycast, and never moves.
     let is_control_plane_balanced = view.uses_ebpf() && !view.config.load_balancers.is_empty();
     for vip in vips.records() {
-        let is_elected_control_plane = !vip.of_service && vip.owner != Owner::Everyone;
+        let is_control_plane = !vip.of_service;
+        let is_elected_control_plane = is_control_plane && vip.owner != Owner::Everyone;
         if is_elected_control_plane && !is_control_plane_balanced {
             costs.insert(vip.lease(), MoveCost::ControlPlane);
         }
     }
 
     // The service proxy's connections exist only on the node that has translated them.
-    for (address, name) in proxied_ports(view, dataplane, with_proxy_connections) {
+    for (address, name) in proxied_ports(view, dataplane, ports_with_proxy_connections) {
         if let Some(vip) = vips.get(address).filter(|vip| vip.owner != Owner::Everyone) {
             costs.entry(vip.lease()).or_insert_with(|| MoveCost::ProxiedPort(Arc::clone(name)));
         }
@@ -69,11 +70,11 @@ pub fn move_costs(
 /// The address and name of each Service port that has connections through the service proxy, such as kube-proxy.
 ///
 /// With nftables, these are all ports. With eBPF, they are the ports that are left to the proxy, and those in
-/// `with_proxy_connections`.
+/// `ports_with_proxy_connections`.
 fn proxied_ports<'a>(
     view: &'a View,
     dataplane: &'a DataPlane,
-    with_proxy_connections: &BTreeSet<TransportAddr>,
+    ports_with_proxy_connections: &BTreeSet<TransportAddr>,
 ) -> Vec<(&'a IpAddr, &'a Arc<str>)> {
     if !view.has_service_proxy {
         return Vec::new();
@@ -85,7 +86,7 @@ fn proxied_ports<'a>(
     let mut ports = Vec::new();
     for (port, frontend) in dataplane.frontends.iter() {
         let is_left_to_proxy = frontend.delegated.is_some();
-        if is_left_to_proxy || with_proxy_connections.contains(port) {
+        if is_left_to_proxy || ports_with_proxy_connections.contains(port) {
             let (address, ..) = port;
             ports.push((address, &frontend.name));
         }

@@ -171,6 +171,7 @@ pub fn forwarded(config: &Config) -> [bool; 2] {
     let mut has_v4 = false;
     let mut has_v6 = false;
     for balancer in &config.load_balancers {
+        // `Local` uses only this host's backends, and with `Bypass` kube-vip does not balance at all.
         if matches!(balancer.forwarding, Forwarding::Local | Forwarding::Bypass) {
             continue;
         }
@@ -216,6 +217,7 @@ fn hop_to_pods(view: &View, peer: &Peer, v4: bool) -> Result<NextHop, String> {
 fn next_hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
     match view.hops.get(&address) {
         Some(Hop::Neighbour { mac, interface } | Hop::Routed { mac: Some(mac), interface, .. }) => {
+            // `full` is the MTU before probing lowers it. NAT paths are not probed, so the two are equal.
             let mtu = interface_mtu(view, *interface);
             Ok(NextHop { mac: *mac, interface: *interface, through: HopKind::Nat, mtu, full: mtu })
         }
@@ -267,10 +269,11 @@ pub(super) fn plan_hops(
 fn add_hops_to_unusable_peers(topology: &Topology<'_>, hops: &mut Vec<NextHop>) {
     let view = topology.view;
     for peer in nodes::watched_peers(view) {
-        for v4 in [IPV4, IPV6] {
-            let needs_nat = unusable_reason(view, topology.seed, peer, v4).is_some()
-                || topology.blocked_peers.contains(&peer.id, v4);
-            if needs_nat && let Ok(hop) = hop_to_pods(view, peer, v4) {
+        // One thing that makes a peer unusable is a hash seed other than ours, since it would choose other backends.
+        for is_ipv4 in [IPV4, IPV6] {
+            let needs_nat = unusable_reason(view, topology.seed, peer, is_ipv4).is_some()
+                || topology.blocked_peers.contains(&peer.id, is_ipv4);
+            if needs_nat && let Ok(hop) = hop_to_pods(view, peer, is_ipv4) {
                 hops.push(hop);
             }
         }

@@ -35,6 +35,7 @@ fn local_node(view: &View) -> Node {
         interface: link.index,
         through: HopKind::Link,
         mtu: link.mtu,
+        // The MTU before probing lowers it. This host's own link is not probed.
         full: link.mtu,
     });
 
@@ -44,6 +45,7 @@ fn local_node(view: &View) -> Node {
         hop6: uplink,
         addresses: local_addresses(view),
         pods: view.config.local_peer.pods.clone(),
+        // This host needs no tunnel to reach itself.
         linked: true,
     }
 }
@@ -79,20 +81,22 @@ fn next_hop(view: &View, peer: &Peer, on_link_hop: Option<&NextHop>, v4: bool) -
 fn local_addresses(view: &View) -> Vec<IpAddr> {
     let config = &view.config;
     let mut addresses = config.local_peer.addresses.clone();
+    // `link_addresses` has the peers' addresses on further links. With nftables, no eBPF programs could answer there.
     let peers_have_further_links = !config.link_addresses.is_empty();
     if !peers_have_further_links || view.uses_nftables() {
         return addresses;
     }
 
-    for subnet in view.uplinks().flat_map(|link| &link.addresses) {
-        let address = subnet.addr();
+    for address_with_prefix in view.uplinks().flat_map(|link| &link.addresses) {
+        let address = address_with_prefix.addr();
         if addresses.contains(&address) || config.vips.contains(&address) {
             continue;
         }
 
+        // A further address counts only in an IP family in which this host has a configured address too.
         let is_configured_family = primary_address(&config.local_peer, address.is_ipv4()).is_some();
         let mut peer_addresses = config.link_addresses.values().flatten();
-        if is_configured_family && peer_addresses.any(|peer| subnet.contains(peer)) {
+        if is_configured_family && peer_addresses.any(|peer| address_with_prefix.contains(peer)) {
             addresses.push(address);
         }
     }
@@ -161,6 +165,7 @@ fn routed_tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
         full_mtu = full_mtu.min(route_mtu.max(MIN_MTU));
     }
 
+    // `full_mtu` is what the interface and the route allow. `mtu` is lower if probes of that size are lost.
     let mtu = tunnel_mtu(view, endpoint, full_mtu);
     Some(NextHop { mac, interface, through: HopKind::Tunnel, mtu, full: full_mtu })
 }
@@ -172,8 +177,8 @@ fn tunnel_endpoint(view: &View, peer: &Peer, v4: bool) -> Option<IpAddr> {
     if has_local_endpoint { primary_address(peer, v4) } else { None }
 }
 
-/// Turns the direct next hop to an on-link peer into an IP tunnel, if the direct path is unsafe. Returns `None` if it
-/// is safe, or if no tunnel is possible over IPv4 (if `v4`) or IPv6.
+/// Turns the direct next hop to an on-link peer into an IP tunnel, if the direct path is unsafe. `v4` selects IPv4 or
+/// IPv6. Returns `None` if the direct path is safe, or if either host lacks an address of that family.
 fn fallback_tunnel(view: &View, peer: &Peer, on_link_hop: &NextHop, v4: bool) -> Option<NextHop> {
     let endpoint = tunnel_endpoint(view, peer, v4)?;
 
@@ -190,6 +195,7 @@ fn fallback_tunnel(view: &View, peer: &Peer, on_link_hop: &NextHop, v4: bool) ->
         return None;
     }
 
+    // `full` is the MTU before probing lowers it.
     let link_mtu = on_link_hop.full;
     let mtu = tunnel_mtu(view, endpoint, link_mtu);
     Some(NextHop { through: HopKind::Tunnel, mtu, ..*on_link_hop })

@@ -29,20 +29,24 @@ pub struct OpenFlows {
 }
 
 impl OpenFlows {
-    /// Finds what the data plane must know to keep or end open flows when `dataplane` replaces `previous`: which hosts
-    /// have stopped answering or lost their flows, which run without an agent, which know of Pods that this host has
-    /// missed (they are "ahead"), and which ports return from a service proxy that dropped their traffic.
+    /// Finds what the data plane must know to keep or end open flows when `dataplane` replaces `previous`.
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
         // These are the VIPs that this node owned before its agent started.
         let last_owned = view.config.features.data.get::<LastOwned>().cloned().unwrap_or_default();
 
         Self {
             last_owned,
+            // The hosts that have stopped answering.
             silent: view.silent_hosts().keys().cloned().collect(),
+            // By port, the hosts that can no longer serve its open flows.
             lost: paths_to_lost_hosts(view, dataplane),
             unattended: paths_to_peers_without_agent(view, dataplane),
-            ahead: peers_ahead(view),
-            ahead_at_delegated_ports: ahead_at_delegated_ports(view, dataplane),
+            // The peers that applied endpoint changes which this host has missed, and may have connections to those
+            // Pods.
+            ahead: peers_with_unknown_connections(view),
+            // The same, by port, for the TCP ports that this host leaves to the service proxy.
+            ahead_at_delegated_ports: peers_with_connections_on_proxy_ports(view, dataplane),
+            // The ports that kube-vip takes back from the service proxy, which was dropping their traffic.
             dropped_by_proxy: dropped_by_proxy(view, previous, dataplane),
         }
     }
@@ -59,16 +63,18 @@ fn paths_to_peers_without_agent(view: &View, dataplane: &DataPlane) -> BTreeSet<
     paths
 }
 
-/// The peers that may have connections to Pods which this host has missed, by id.
+/// Returns the peers that may have connections to Pods which this host does not know, by id. They are "ahead": they
+/// have applied endpoint changes that this host has missed, as during a partition.
 ///
-/// A peer counts only while it answers probes and has an agent. The exception is one whose agent stopped while this
-/// host was cut off (`Lead::Unknown`), which always counts.
-fn peers_ahead(view: &View) -> BTreeMap<String, Lead> {
+/// A peer counts only while it answers probes and has an agent.
+fn peers_with_unknown_connections(view: &View) -> BTreeMap<String, Lead> {
     let mut peers = BTreeMap::new();
     for peer in view.config.probed_peers() {
         let Some(&lead) = view.peers_ahead().get(&peer.id) else { continue };
 
         let answers_with_agent = !answers_without_agent(view, peer) && is_answering(view, peer);
+        // `Unknown` means that the peer's agent stopped while this host was cut off. Nobody can say which changes it
+        // has applied, so it always counts.
         if answers_with_agent || lead == Lead::Unknown {
             peers.insert(peer.id.clone(), lead);
         }
@@ -76,17 +82,19 @@ fn peers_ahead(view: &View) -> BTreeMap<String, Lead> {
     peers
 }
 
-/// For each TCP port that this host leaves to the service proxy, the peers that may have connections of that port all
-/// the same.
+/// Finds the peers that may have connections on a TCP port, although this host leaves that port to the service proxy.
 ///
-/// Those are peers whose agent stopped while this host was cut off. This host sees the port's changes late, and so
-/// assumes that such a peer has missed them. But the peer may have applied them, and got connections from other hosts.
-fn ahead_at_delegated_ports(
+/// Those are peers whose agent stopped while this host was cut off. This host learns late of the port's changes, so it
+/// assumes that the peer has missed them. In fact the peer may have applied them, and other hosts may have sent it
+/// connections.
+fn peers_with_connections_on_proxy_ports(
     view: &View,
     dataplane: &DataPlane,
 ) -> BTreeMap<TransportAddr, BTreeSet<String>> {
     let mut peers_by_port = BTreeMap::<_, BTreeSet<_>>::new();
+    // For each peer whose agent is down, `outdated_ports` lists the ports whose changes it seems to have missed.
     for (peer, seemingly_missed_ports) in view.outdated_ports() {
+        // `Unknown` marks a peer that cannot say what it has applied, because its agent stopped during the partition.
         let stopped_during_partition = view.peers_ahead().get(peer) == Some(&Lead::Unknown);
         if !stopped_during_partition {
             continue;
@@ -108,7 +116,10 @@ fn ahead_at_delegated_ports(
 }
 
 /// For each port, the hosts that can no longer serve its open flows, because their API server or the flows' Pods are
-/// gone. A host is listed by the names of all paths to it.
+/// gone.
+///
+/// The data plane refers to a host by the name of a path to it, such as the default path or a tunnel. So the result
+/// lists all those names for each host.
 fn paths_to_lost_hosts(
     view: &View,
     dataplane: &DataPlane,
@@ -124,8 +135,10 @@ fn paths_to_lost_hosts(
         }
     }
 
-    // These hosts have no agent, and their data plane knows only Pods of the UDP port that are gone.
-    for (port, hosts) in view.lost_sessions() {
+    // A host without an agent keeps forwarding to the Pods that it last knew. Once all those Pods of a UDP port are
+    // gone, the host has lost that port's sessions.
+    let hosts_by_udp_port = view.lost_sessions();
+    for (port, hosts) in hosts_by_udp_port {
         for host in hosts {
             lost.entry(*port).or_default().extend(path_names(dataplane, host));
         }
@@ -161,8 +174,8 @@ fn is_answering(view: &View, peer: &Peer) -> bool {
 
 /// Whether a peer's eBPF programs answer probes while its agent is not running.
 fn answers_without_agent(view: &View, peer: &Peer) -> bool {
-    // A peer is listed in `outdated_ports` as soon as its agent is known to be down, which may be before its replies
-    // show it.
+    // Once a peer's agent is known to be down, this host tracks the port changes that the peer misses, in
+    // `outdated_ports`. An entry there can thus reveal a missing agent before the peer's replies do.
     let is_agent_known_down = view.outdated_ports().contains_key(&peer.id);
 
     peer.addresses.iter().any(|address| match view.probes.get(address) {

@@ -47,12 +47,14 @@ impl Pace {
     /// depends on the number of peers, on whether clients send to this host, and on which peers own VIPs.
     pub fn of(view: &View) -> Self {
         let peers = watched_peers(view).count();
+        // If all peers can be checked within one interval, nothing needs to be slowed.
         if peers <= CHECKS_PER_INTERVAL {
             return Self::default();
         }
 
         let mut owner_ids = HashSet::new();
-        for role in view.standings.values() {
+        let vip_roles = &view.standings;
+        for role in vip_roles.values() {
             if let VipRole::Follower { owner: Some(owner) } = role {
                 owner_ids.insert(owner.as_str());
             }
@@ -60,7 +62,8 @@ impl Pace {
 
         let owners = owner_ids.into_iter().filter_map(|id| view.config.remote_peer(id));
         let addresses = owners.flat_map(|owner| &owner.addresses).copied().collect();
-        Self::new(peers, is_entry(view), addresses)
+        let receives_clients = is_entry(view);
+        Self::new(peers, receives_clients, addresses)
     }
 
     /// Whether the cluster is so small that no host needs to slow its checks of peers.

@@ -76,7 +76,8 @@ pub(super) fn blockage(probes: &Probes, peer: &Peer, v4: bool) -> Option<Blockag
     } else if paths.tunnel == PathState::Blocked {
         Some(Blockage::Tunnel)
     } else if paths.direct == PathState::Blocked && probe_in_family(probes, peer, v4).is_none() {
-        // A tunnel would help, but a family is left unprobed if one of the hosts has no address in it.
+        // This IP family is not probed, so `paths` has the other family's results. That happens if one of the hosts has
+        // no address in this family. Without one, no tunnel can replace the blocked direct path.
         Some(Blockage::NoTunnelAddress)
     } else {
         None
@@ -94,7 +95,7 @@ pub(super) fn is_any_blocked(probes: &Probes) -> bool {
 }
 
 /// If the network blocks the preferred path to a peer, returns a warning that names the fallback in use, the cause and
-/// the remedy.
+/// the remedy. In these warnings, a "port" is a host's port on the switch.
 pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     // A family in which the peer is not probed has no path of its own to report.
     probe_in_family(probes, peer, v4)?;
@@ -111,6 +112,7 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
             "forwarding to {id} through a tunnel: the network drops packets with a client's source \
              address; allow any source address on this host's port"
         )),
+        // Probes are lost on a further link, so the packets for that link's VIPs take the default link instead.
         (_, PathState::Blocked) => Some(format!(
             "forwarding to {id} over the default link instead of the VIP's, which has lost probes; \
              check that both ports work, and that this host's allows any source address"
@@ -124,23 +126,25 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
 /// A host probes whether or not it owns a VIP, so that it knows its paths before it takes one over.
 pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, PathTarget> {
     let config = &view.config;
-    let of_services = view.ports.values().map(Arc::as_ref);
+    let service_ports = view.ports.values().map(Arc::as_ref);
     let forwards_to_peers =
-        config.load_balancers.iter().chain(of_services).any(may_forward_to_peers);
+        config.load_balancers.iter().chain(service_ports).any(may_forward_to_peers);
+    // With nftables or WireGuard, the kernel reaches the backends by NAT, so there are no such paths to test.
     if !forwards_to_peers || view.uses_nftables() || config.wireguard.is_some() {
         return BTreeMap::new();
     }
 
     let mut targets = BTreeMap::new();
-    for v4 in [IPV4, IPV6] {
-        let Some(source) = primary_address(&config.local_peer, v4) else { continue };
+    for is_ipv4 in [IPV4, IPV6] {
+        let Some(source) = primary_address(&config.local_peer, is_ipv4) else { continue };
+        // Backends reply from the VIP, so some probes use a VIP as their source address.
         let vips = SampledVips {
-            configured: sample_configured_vips(view, desired, v4),
-            of_services: sample_service_vips(view, v4),
+            configured: sample_configured_vips(view, desired, is_ipv4),
+            of_services: sample_service_vips(view, is_ipv4),
         };
 
         for peer in config.probed_peers() {
-            if let Some(address) = primary_address(peer, v4)
+            if let Some(address) = primary_address(peer, is_ipv4)
                 && let Some(target) = plan_target(view, desired, peer, source, &vips)
             {
                 targets.insert(address, target);
@@ -246,12 +250,14 @@ fn may_forward_to_peers(balancer: &LoadBalancer) -> bool {
 /// an address's location from any packet, so a probe from another VIP could divert its traffic.
 fn sample_configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAddr> {
     let config = &view.config;
+    // Only load balancers that listen on VIPs and may forward to peers depend on these paths.
     let balancers = config
         .load_balancers
         .iter()
         .filter(|balancer| balancer.bind_to_vip && may_forward_to_peers(balancer));
 
     let vips = balancers.flat_map(|balancer| {
+        // `on` yields the VIPs that serve this load balancer.
         let balancer_vips = balancer.on(&config.vips);
         balancer_vips.filter(|vip| has_local_backend(desired, balancer, **vip))
     });
@@ -265,10 +271,11 @@ fn has_local_backend(desired: &DataPlane, balancer: &LoadBalancer, vip: IpAddr) 
     frontend.backends.values().any(|backend| backend.way == ForwardingPath::Here)
 }
 
-/// Chooses a few VIPs of Services as source addresses for path probes, among those that Pods on this node may send
-/// from.
+/// Chooses a few VIPs of Services as source addresses for path probes, in IPv4 if `v4` and else in IPv6. A VIP
+/// qualifies if one of its ports may forward to peers, and Pods on this node may send from it.
 fn sample_service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
-    // The ports are sorted by address, so the search starts at the lowest address of the IP family.
+    // The ports are sorted by address, so the search starts at the lowest address of the IP family. `MAX_PORTS` bounds
+    // its cost. If it runs on into the other family, `sample_of_family` drops those addresses.
     let lowest = if v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let first_key = (lowest, 0, Protocol::Tcp);
     let ports = view.ports.starting_at(&first_key).take(MAX_PORTS);

@@ -107,14 +107,15 @@ fn tolerates_missing_agent(view: &View, balancer: &LoadBalancer) -> bool {
 /// the peer must share.
 ///
 /// Unlike [`unusable_reason`], this may accept a peer whose agent is down.
-pub(super) fn unusable_reason_for(
+pub(super) fn unusable_reason_for_balancer(
     view: &View,
     digest: u64,
     balancer: &LoadBalancer,
     peer: &Peer,
     v4: bool,
 ) -> Option<String> {
-    // A peer without an agent is safe to use only while this host tracks which port changes it has missed.
+    // The tables of a peer without an agent become outdated. It is safe to use only while this host tracks which ports
+    // have changed since, which it does in `outdated_ports`.
     let tracks_missed_changes = view.outdated_ports().contains_key(&peer.id);
     let ignores_missing_agent = tracks_missed_changes && tolerates_missing_agent(view, balancer);
     if !ignores_missing_agent {
@@ -154,8 +155,9 @@ pub(super) fn missing_frontend_error(
         ));
     }
 
-    // Peers report only the VIPs of configured load balancers. Services have too many, and all hosts learn of them at
-    // once. A configured load balancer is recognised by being an element of the configuration's list.
+    // Peers report only the VIPs of configured load balancers, so nothing is known about one on host addresses.
+    // Services' VIPs are too many to report, and all hosts learn of a new Service at the same time anyway. A configured
+    // load balancer is recognised by being an element of the configuration's list.
     let is_configured =
         view.config.load_balancers.iter().any(|other| std::ptr::eq(other, balancer));
     if !balancer.bind_to_vip || !is_configured {

@@ -139,12 +139,12 @@ fn disable_standby_backups(view: &View, balancer: &LoadBalancer, proxy: &mut Pro
 
 /// Plans a proxy from its backends, each given with its health check. Unhealthy backends are excluded.
 ///
-/// If all have failed and `all_down` is `Keep`, none is excluded: the proxy fails open. The caller sets `here` and
-/// `trust`.
+/// If all have failed and `all_down_policy` is `Keep`, none is excluded: the proxy fails open. The caller fills in
+/// whether this host listens (`here`), and how the backends' certificates are verified (`trust`).
 fn plan_proxy(
     view: &View,
     name: &str,
-    all_down: AllDown,
+    all_down_policy: AllDown,
     backends: impl Iterator<Item = (HttpBackend, Option<Check>)>,
 ) -> Proxy {
     let mut upstreams = Vec::new();
@@ -154,8 +154,10 @@ fn plan_proxy(
         upstreams.push(Upstream { backend, excluded, health });
     }
 
+    // A backend that awaits its first result is excluded too, but has not failed.
     let mut usable = upstreams.iter().filter(|upstream| upstream.backend.weight > 0).peekable();
-    let fails_open = all_down == AllDown::Keep && usable.peek().is_some() && usable.all(has_failed);
+    let fails_open =
+        all_down_policy == AllDown::Keep && usable.peek().is_some() && usable.all(has_failed);
     if fails_open {
         for upstream in &mut upstreams {
             upstream.excluded = false;

@@ -39,10 +39,13 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let mut planned = BTreeMap::new();
     for (name, link) in devices {
         let mut device = reply_device(link);
-        // Only the oldest devices get the ingress program. Its hook, the field `xdp`, is always TC on these.
-        let is_side_device =
-            balances_on_reply_devices && planned.len() < MAX_SIDE_DEVICES && !is_port(view, link);
+        // Only the oldest devices get the ingress program. A member of a bridge or bond gets none, because its packets
+        // go on to that device.
+        let is_side_device = balances_on_reply_devices
+            && planned.len() < MAX_SIDE_DEVICES
+            && !is_bridge_or_bond_member(view, link);
         if is_side_device {
+            // Despite its name, `xdp` selects the ingress hook. Setting it has the ingress program attached, at TC.
             device.xdp = XdpMode::Tc;
         }
         planned.insert(name.clone(), device);
@@ -75,12 +78,16 @@ fn select_devices(view: &View) -> Vec<(&String, &Link)> {
     let mut selected = Vec::new();
     let mut candidates = Vec::new();
     for (name, link) in &view.links {
-        // The eBPF programs can parse Ethernet frames and bare IP packets.
-        let has_known_framing = link.mac != Mac::default() || link.lacks_ethernet;
+        // The eBPF programs can parse Ethernet frames and bare IP packets. The agent's own WireGuard devices are
+        // skipped, because they are planned as uplinks.
+        let is_ethernet = link.mac != Mac::default();
+        let carries_bare_ip = link.lacks_ethernet;
+        let has_known_framing = is_ethernet || carries_bare_ip;
         if !has_known_framing || link.group == own_wireguard_group || view.is_uplink(name) {
             continue;
         }
 
+        // `name` matches the user's name patterns, and `by_kind` turns the automatic selection on.
         let is_named_by_user = rules.name(name);
         let is_selected_overlay = rules.by_kind && OVERLAYS.contains(&link.kind.as_str());
         if is_named_by_user || is_selected_overlay {
@@ -122,15 +129,19 @@ fn is_routable(view: &View, name: &str, link: &Link) -> bool {
         return false;
     }
 
-    !is_port(view, link) && !is_above_uplink(view, link) && !is_pod_bridge(view, link)
+    !is_bridge_or_bond_member(view, link)
+        && !is_above_uplink(view, link)
+        && !is_pod_bridge(view, link)
 }
 
 fn leads_to_containers(view: &View, name: &str, link: &Link) -> bool {
-    link.up && !is_port(view, link) && (leads_to_pod(name, link) || is_pod_bridge(view, link))
+    link.up
+        && !is_bridge_or_bond_member(view, link)
+        && (leads_to_pod(name, link) || is_pod_bridge(view, link))
 }
 
 /// Whether the link is a port of another device, such as a bond or a bridge.
-fn is_port(view: &View, link: &Link) -> bool {
+fn is_bridge_or_bond_member(view: &View, link: &Link) -> bool {
     view.links.values().any(|other| link.controller == Some(other.index) && other.kind != "vrf")
 }
 

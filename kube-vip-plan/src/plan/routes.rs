@@ -83,7 +83,7 @@ pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) ->
     for (address, vip) in view.config.vips.iter() {
         // An address pool can add BGP routes even to a VIP that is announced on a link.
         let has_route = vip.is_routed() || view.config.routes_of(address).is_some();
-        if !has_route || withhold_reason(view, vips, address, vip).is_some() {
+        if !has_route || vip_specific_obstacle(view, vips, address, vip).is_some() {
             continue;
         }
 
@@ -151,26 +151,28 @@ fn merge_attributes(pool: &Attributes, vip: &Attributes) -> Attributes {
     merged
 }
 
-/// The aggregate routes to advertise to one router, with their merged attributes. `reaches` lists the aggregates that
+/// The aggregate routes to advertise to one router, with their merged attributes. `requests` lists the aggregates that
 /// each address asks for; only the addresses in `announced` count.
-pub fn aggregates_for(router: &Router, announced: &Routes, reaches: &Reaches) -> Aggregates {
+pub fn aggregates_for(router: &Router, announced: &Routes, requests: &Reaches) -> Aggregates {
     let this_router = (router.address.clone(), router.port);
 
     let mut aggregates = Aggregates::new();
-    for (address, reach) in reaches.iter() {
+    for (address, request) in requests.iter() {
         if !announced.contains_key(address) {
             continue;
         }
 
-        for (prefix, route) in &reach.aggregates {
+        for (prefix, route) in &request.aggregates {
             if route.router != this_router {
                 continue;
             }
 
-            // Addresses may share a prefix. Their communities are combined; for other attributes, the first one wins.
+            // Addresses may share a prefix. `over` combines their communities, and otherwise prefers the attributes
+            // that are there already.
             let attributes = aggregates.entry(*prefix).or_default();
             *attributes = attributes.over(&route.attributes);
-            attributes.communities.truncate(Community::MOST);
+            let max_communities = Community::MOST;
+            attributes.communities.truncate(max_communities);
         }
     }
     aggregates
@@ -184,9 +186,11 @@ pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> 
     if view.drained {
         return Some(Withheld::Drained);
     }
-    if let Some(reason) = withhold_reason(view, vips, address, vip) {
+    if let Some(reason) = vip_specific_obstacle(view, vips, address, vip) {
         return Some(reason);
     }
+    // A host that is still learning its peers cannot forward to them as the others do. In WireGuard mode, no host
+    // forwards to a peer's load balancer.
     if !view.converged && view.config.wireguard.is_none() {
         return Some(Withheld::Converging);
     }
@@ -195,13 +199,14 @@ pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> 
 
 /// The reason why this host must not announce a route for this particular VIP, or `None` if it may. The caller checks
 /// the reasons that apply to the whole host: being drained, or still learning its peers.
-fn withhold_reason(
+fn vip_specific_obstacle(
     view: &View,
-    vips: &Vips,
+    // `vip` is the address's configuration, and `planned` its state in this host's data plane.
+    planned_vips: &Vips,
     address: &IpAddr,
     vip: &config::Vip,
 ) -> Option<Withheld> {
-    let planned = vips.get(address);
+    let planned = planned_vips.get(address);
     let is_owner = planned.is_some_and(|planned| planned.grant.is_some());
     let is_anycast = vip.owner == Owner::Everyone || view.config.is_also_anycast(address);
     // `NotOwner` stands for every case in which announcing the VIP is left to other hosts.
@@ -217,7 +222,8 @@ fn withhold_reason(
         return Some(Withheld::ServerDown);
     }
 
-    // A routed VIP is announced only after it has been assigned to its device, if it has one.
+    // A routed VIP is announced only after it has been assigned to its device, if it has one. "Holding" and "held"
+    // refer to that assignment, not to ownership.
     let must_be_on_interface = vip.is_routed() && vip.holding != Holding::Nowhere;
     let is_on_interface = planned.is_some_and(|planned| planned.held);
     if must_be_on_interface && !is_on_interface {
@@ -262,7 +268,8 @@ fn missing_endpoint_reason(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -
             return None;
         }
 
-        // The policy is `Refuse` unless the Service has opted in to being announced without endpoints.
+        // `all_down` is `Refuse` unless the Service has opted in to being announced without endpoints. If it has, the
+        // only remaining condition is that of `externalTrafficPolicy: Local`.
         if balancer.all_down == AllDown::Refuse {
             return Some(Withheld::NoEndpoint);
         }
@@ -270,6 +277,7 @@ fn missing_endpoint_reason(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -
 
     let mut pods_of_family =
         balancer.serving_endpoints().filter(|pod| pod.address.is_ipv4() == vip.is_ipv4());
+    // A Service preserves the client's address if it has `externalTrafficPolicy: Local`.
     let has_policy_local = nat::preserves_client_ip(balancer);
     if has_policy_local {
         let has_local_pod = pods_of_family.any(|pod| view.is_local_pod(pod));
@@ -342,8 +350,9 @@ fn table_route_interface(view: &View, address: &IpAddr) -> Option<u32> {
 
 /// Whether this host should assume that it is cut off, because it can reach none of its peers.
 ///
-/// It does not if the peers may just as well have died, since their clients should then get resets. That is so if there
-/// is only one peer, or if VIPs are not routed and clients send directly to this host.
+/// A host that is cut off resets no connections. But if the peers have died instead, their clients should get resets.
+/// Two further conditions must therefore hold. There must be at least two peers. And either VIPs are routed, or clients
+/// send only to other hosts.
 pub fn has_lost_all_peers(view: &View) -> bool {
     if view.config.probed_peers().count() <= 1 {
         return false;

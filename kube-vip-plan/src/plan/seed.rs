@@ -10,14 +10,15 @@ const START: u64 = u64::from_be_bytes(*b"kube-vip");
 /// Derives the seed of the flow hash, which must be equal on all hosts so that they choose the same backends.
 ///
 /// It is the shared secret, if there is one, and then survives membership changes. Otherwise it is a hash of the sorted
-/// list of hosts.
+/// list of hosts, or a constant for VRRP hosts without such a list.
 pub(super) fn from_view(view: &View) -> u64 {
     if let Some(secret) = view.secret {
         return secret;
     }
 
     // With VRRP, hosts need not list their peers. Each host would then hash only its own name, and get a different
-    // seed. The VRRP groups and VIPs may also differ between hosts, so a constant is hashed instead.
+    // seed. The VRRP groups and VIPs may also differ between hosts, so a constant is hashed instead. In Kubernetes the
+    // peers are `discovered` from the Nodes, so all hosts get the same list.
     let config = &view.config;
     if config.remote_peers.is_empty() && config.election.vrrp().is_some_and(|vrrp| !vrrp.discovered)
     {

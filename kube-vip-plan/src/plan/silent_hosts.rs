@@ -14,9 +14,9 @@ use crate::view::{Silence, SilentHost, View};
 
 /// Returns the view from which the next hops to hosts are planned.
 ///
-/// A host that has stopped answering first keeps the next hops and probe results that it had before, so that its
-/// connections survive a short outage. Once it is declared dead, it has no usable next hop.
-pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
+/// When a host stops answering, it keeps its previous next hops and probe results for a while, so that its connections
+/// survive a short outage. Once it is declared dead, it has no usable next hop.
+pub(super) fn with_last_known_next_hops(view: &View) -> Cow<'_, View> {
     let mut result = Cow::Borrowed(view);
     for host in view.silent_hosts().values() {
         if host.keeps_connections() {
@@ -24,7 +24,8 @@ pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
             result.to_mut().probes.extend(host.probes.clone());
         } else if host.silence == Silence::Dead {
             // The next hop of a dead host can still look resolved: it may be a router, or a switch may answer ARP for
-            // the host. Such a next hop is removed. An unresolved one is unusable as it is.
+            // the host. Such a next hop is removed. An unresolved one stays, since it already says that the host does
+            // not answer.
             for address in host.hops.keys() {
                 if !view.is_unresolved(address) {
                     result.to_mut().hops.remove(address);
@@ -47,7 +48,10 @@ pub(super) fn formerly_usable_peer<'a>(
     let peer = topology.view.config.remote_peer(backend.node.as_deref()?)?;
     let v4 = vip.is_ipv4();
 
-    let is_firewalled = topology.blocked_peers.reason(topology.view, balancer, peer, v4).is_some();
+    let is_firewalled = topology
+        .blocked_peers
+        .describe_blocking_firewall(topology.view, balancer, peer, v4)
+        .is_some();
     if is_firewalled {
         return None;
     }
@@ -58,10 +62,10 @@ pub(super) fn formerly_usable_peer<'a>(
     was_usable.then_some((peer, host.silence))
 }
 
-/// Adjusts a frontend whose backends have no path because their host has stopped answering probes (it is "silent").
+/// Adjusts a frontend whose backends have no path because their host has stopped answering probes.
 ///
-/// While such a host may come back, its backends get a path again where the frontend needs one. Where clients should
-/// retry, the frontend is also made to drop new connections instead of refusing them.
+/// While such a host may come back, its backends can get a path again. If clients should retry, the frontend is also
+/// made to ignore their packets instead of refusing them.
 pub(super) fn restore_paths(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -77,9 +81,9 @@ pub(super) fn restore_paths(
         return;
     }
 
-    // Clients should wait for a silent host if there is no other backend, or if session affinity ties them to it.
-    // nftables needs the paths in any case, to keep its UDP flows.
-    let mut backends = frontend.served_by().into_owned();
+    // Clients should wait for such a host if there is no other backend, or if session affinity ties them to it. The
+    // nftables data plane always needs the paths, because it ends the UDP flows of a backend without one.
+    let mut backends: BTreeMap<SocketAddr, Backend> = frontend.served_by().into_owned();
     let has_usable_backend = backends.values().any(Backend::is_usable);
     let clients_should_wait = !has_usable_backend || balancer.affinity == Affinity::ClientIp;
     if !clients_should_wait && !view.uses_nftables() {
@@ -124,7 +128,8 @@ enum RestoredPath {
 
 impl PathRestorer<'_, '_> {
     /// Visits each backend that has no path and whose host has stopped answering, and tries to give it one if that host
-    /// may come back. The result also tells whether the frontend must drop connections instead of refusing them.
+    /// may come back. The result also tells whether the frontend must discard packets that it has no backend for,
+    /// instead of refusing them.
     fn restore_all(&self, backends: &mut BTreeMap<SocketAddr, Backend>) -> Outcome {
         let view = self.topology.view;
         let is_service = view.is_service_port(self.balancer);
@@ -132,18 +137,19 @@ impl PathRestorer<'_, '_> {
         let mut outcome = Outcome::default();
         for backend in backends.values_mut() {
             let Some(host) = silent_host_of(view, backend) else { continue };
-            if !matches!(backend.way, ForwardingPath::None(_)) {
+            let has_path = !matches!(backend.way, ForwardingPath::None(_));
+            if has_path {
                 continue;
             }
 
-            // A load balancer that is not a Service's serves the control plane, so it does not wait for a host whose
-            // API server is known to be gone.
+            // A host keeps its connections until it counts as dead or rebooted. The control plane's load balancer gives
+            // up earlier, once the host's API server is known to be gone.
             let may_come_back =
                 host.keeps_connections() && (is_service || !host.has_lost_api_server);
             if may_come_back {
-                let restored = self.restore_path(backend);
+                let restored_path = self.restore_path(backend);
                 outcome.has_changed_backends = true;
-                outcome.must_drop |= self.must_drop_after(restored);
+                outcome.must_drop |= self.must_drop_after(restored_path);
             } else {
                 // A refusal helps only a client that can go to another backend, or whose connection a reboot has ended.
                 let would_refusal_help =
@@ -180,15 +186,18 @@ impl PathRestorer<'_, '_> {
         RestoredPath::None
     }
 
-    /// Whether the frontend must drop connections instead of refusing them (its flag `silent`), given the path that was
-    /// `restored` for a backend whose host has stopped answering.
-    fn must_drop_after(&self, restored: RestoredPath) -> bool {
-        match restored {
+    /// Whether the frontend needs its flag `silent`, given the path that was restored for a backend whose host has
+    /// stopped answering.
+    ///
+    /// The flag has two effects. Packets without a backend are discarded instead of refused. And the eBPF programs do
+    /// not send a UDP datagram to other hosts in search of its session.
+    fn must_drop_after(&self, restored_path: RestoredPath) -> bool {
+        match restored_path {
+            // With nftables, the backend has a path again, so its clients are not refused.
             RestoredPath::ThroughKernel => false,
-            // Without the flag, the eBPF programs send a UDP datagram to other hosts in search of its session. The
-            // datagrams of the usable backends' clients could then be lost at the host that does not answer.
+            // A search could end at the host that does not answer, which would lose datagrams for the usable backends.
             RestoredPath::ToPeer => self.has_usable_backend,
-            // With no backend left, the client's retransmitted SYN may find the host back.
+            // Without any backend, discarding a SYN makes the client retry. The host may have returned by then.
             RestoredPath::None => !self.has_usable_backend,
         }
     }

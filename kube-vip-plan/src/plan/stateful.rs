@@ -25,8 +25,11 @@ pub(super) struct BlockedPeers<'a> {
 }
 
 impl<'a> BlockedPeers<'a> {
-    /// Finds the peers to which a stateful firewall rules out forwarding, and decides whether Service ports may ignore
-    /// that. With nftables there are none, because replies return through this host.
+    /// Finds the peers that this host cannot forward to, because a stateful firewall would drop the connections. Also
+    /// decides whether Service ports may ignore that.
+    ///
+    /// If this host's data plane is nftables, no peer is blocked: replies return through this host, so a firewall sees
+    /// both directions.
     pub(super) fn of(view: &'a View) -> Self {
         if view.stateful_paths().is_empty() || view.uses_nftables() {
             return Self::default();
@@ -43,8 +46,9 @@ impl<'a> BlockedPeers<'a> {
             has_peer_without_firewall |= runs_without_firewall(view, peer);
         }
 
-        // If no client sends to this host, its Service traffic comes from a VIP's owner. That may be the peer without a
-        // firewall, for which forwarding works.
+        // If no client sends to this host (it is no "entry"), its Service traffic comes from a VIP's owner. That may be
+        // the peer without a firewall, which can forward to all others. Avoiding the blocked peers here would then hand
+        // the port to the service proxy, and hide the clients' addresses for nothing.
         let exempts_services = has_peer_without_firewall && !is_entry(view);
         Self { peers, exempts_services }
     }
@@ -54,7 +58,7 @@ impl<'a> BlockedPeers<'a> {
     }
 
     /// Whether a load balancer must avoid the peers that are behind a stateful firewall.
-    pub(super) fn must_be_avoided_by(&self, view: &View, balancer: &LoadBalancer) -> bool {
+    pub(super) fn applies_to(&self, view: &View, balancer: &LoadBalancer) -> bool {
         if self.peers.is_empty() || !heeds_stateful_firewalls(view, balancer) {
             return false;
         }
@@ -64,14 +68,15 @@ impl<'a> BlockedPeers<'a> {
 
     /// Explains which stateful firewall keeps `balancer` from forwarding to `peer` over IPv4 (if `v4`) or IPv6. Returns
     /// `None` if none does.
-    pub(super) fn reason(
+    pub(super) fn describe_blocking_firewall(
         &self,
         view: &View,
         balancer: &LoadBalancer,
         peer: &Peer,
         v4: bool,
     ) -> Option<String> {
-        if !self.must_be_avoided_by(view, balancer) {
+        // The list of blocked peers does not apply to every load balancer. One for UDP ignores it, for example.
+        if !self.applies_to(view, balancer) {
             return None;
         }
         host_with_blocking_firewall(view, peer, v4).map(describe_firewall)
@@ -106,15 +111,19 @@ fn runs_without_firewall(view: &View, peer: &Peer) -> bool {
 /// Finds which ends of the path to a peer have a stateful firewall, according to the test over IPv4 (if `v4`) or IPv6.
 /// While that family has no probe result, the other family's test is used.
 fn find_firewalls(view: &View, peer: &Peer, v4: bool) -> StatefulSides {
-    let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
+    let this_family_first = [v4, !v4];
+    let mut addresses =
+        this_family_first.into_iter().filter_map(|is_ipv4| primary_address(peer, is_ipv4));
     let tested_address = addresses
         .find(|address| view.probes.get(address).is_some_and(|probe| *probe != Probe::Pending));
 
-    // Until a first probe completes, the primary address may still have the result of this host's previous agent.
+    // If no probe has completed yet, use the primary address. This host's previous agent may have saved a result for
+    // it.
     let Some(address) = tested_address.or_else(|| primary_address(peer, v4)) else {
         return StatefulSides::default();
     };
-    view.stateful_paths().get(&address).copied().unwrap_or_default()
+    let firewalls_by_address = view.stateful_paths();
+    firewalls_by_address.get(&address).copied().unwrap_or_default()
 }
 
 /// The id of the host, this one or the peer, whose stateful firewall would drop the connections that are forwarded to
@@ -144,22 +153,23 @@ fn describe_firewall(host: &str) -> String {
     )
 }
 
-/// Describes why forwarding to a peer uses a fallback, with cause and remedy; `None` if it does not. Unlike
-/// [`degradation`](super::degradation), this also reports a stateful firewall, if a load balancer avoids the peer
-/// because of it.
+/// Describes why forwarding to a peer over IPv4 (if `v4`) or IPv6 uses a fallback, with cause and remedy; `None` if it
+/// does not. Unlike [`degradation`](super::degradation), this also reports a stateful firewall, if a load balancer
+/// avoids the peer because of it.
 pub fn path_degradation(view: &View, peer: &Peer, v4: bool) -> Option<String> {
     let is_probed = primary_address(peer, v4).is_some_and(|ip| view.probes.contains_key(&ip));
     let mut balancers =
         view.config.load_balancers.iter().chain(view.ports.values().map(Arc::as_ref));
 
-    // A firewall is reported only if nothing else prevents the eBPF programs from forwarding to the peer.
+    // A firewall is reported only if nothing else prevents the eBPF programs from forwarding to the peer. It may be in
+    // front of this host or of the peer.
     let could_forward =
         is_probed && view.uses_ebpf() && paths::blockage(&view.probes, peer, v4).is_none();
     if could_forward
-        && let Some(host) = host_with_blocking_firewall(view, peer, v4)
+        && let Some(firewalled_host) = host_with_blocking_firewall(view, peer, v4)
         && balancers.any(|balancer| heeds_stateful_firewalls(view, balancer))
     {
-        let cause = describe_firewall(host);
+        let cause = describe_firewall(firewalled_host);
         return Some(format!(
             "not forwarding TCP to {}, using NAT or the service proxy: {cause}",
             peer.id

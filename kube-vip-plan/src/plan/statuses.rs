@@ -53,14 +53,14 @@ impl Wanted for Status {
     }
 
     /// The entries for `status.loadBalancer.ingress`. A served Service gets its VIPs, followed by the external address
-    /// of its UPnP gateway, if any. For one that is not served, the configuration has the entries to write
-    /// (`true_status`).
+    /// of its UPnP gateway, if any. For one that is not served, the configuration has the entries to write.
     fn ingress(&self) -> Vec<Ingress> {
-        let Service { vips, ports, true_status, .. } = &*self.service;
+        let Service { vips, ports, true_status: unserved_ingress, .. } = &*self.service;
         if !self.served {
-            return true_status.clone().unwrap_or_default();
+            return unserved_ingress.clone().unwrap_or_default();
         }
 
+        // An entry's `place` is its IP address or host name.
         let of_vips = vips.iter().map(|vip| (*vip, ports.clone()));
         let entries = of_vips.chain(self.gateway_entry().cloned());
         entries
@@ -94,10 +94,11 @@ pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
 /// chosen to do so: the reporter.
 pub(super) fn plan_one(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Status> {
     let owns_vip = service.vips.iter().any(|vip| is_owned(vips, vip));
+    // An anycast Service has no owner, since all hosts announce it. Its reporter publishes it as served instead.
     let served = owns_vip || is_anycast_reporter(view, service);
 
-    // `true_status` has the ingress entries to write while the Service is not served. It is `None` if the Service's
-    // status is right already.
+    // For a Service that is not served, the configuration has the ingress entries to write, or `None` if its status is
+    // right already.
     let unserved_ingress = service.true_status.as_ref();
     let must_write = served || (unserved_ingress.is_some() && is_reporter(view, service));
     if !must_write {
@@ -109,6 +110,7 @@ pub(super) fn plan_one(view: &View, vips: &Vips, service: &Arc<Service>) -> Opti
         service: Arc::clone(service),
         served,
         host: owns_vip.then(|| Symbol::from(&view.config.local_peer.id)),
+        // What features such as DHCP and UPnP add to the status.
         extras: if has_address { feature_results(view, service) } else { None },
     })
 }

@@ -33,10 +33,12 @@ pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
 
 /// The Service ports as the election must see them.
 ///
-/// A port that only a node with one of its Pods can serve is marked `Forwarding::Bypass`, like a port that is left to
-/// the service proxy. The election then prefers such a node as the owner.
+/// Some ports work only if the VIP's owner runs one of their Pods, because it cannot forward to other nodes. Such a
+/// port is marked `Forwarding::Bypass`, like one that is left to the service proxy. The election then prefers a node
+/// with a Pod.
 pub fn ports_for_election(view: &View) -> ServicePorts {
     let mut ports = view.ports.clone();
+    // This is `None` if nothing on this host or in the network hinders forwarding to other nodes.
     let obstacles = ForwardingObstacles::of(view);
     // A peer that does not answer probes may be running without the eBPF programs.
     let has_unanswered_probe = view.uses_ebpf() && view.probes.values().any(is_unanswered);
@@ -48,6 +50,7 @@ pub fn ports_for_election(view: &View) -> ServicePorts {
         let is_obstructed = obstacles
             .as_ref()
             .is_some_and(|obstacles| obstacles.needs_owner_with_pod(port, balancer));
+        // A port with `externalTrafficPolicy: Local` loses all clients if its Pods are all on peers without eBPF.
         if is_obstructed || (has_unanswered_probe && would_lose_all_clients(view, port, balancer)) {
             let bypassed =
                 LoadBalancer { forwarding: Forwarding::Bypass, ..LoadBalancer::clone(balancer) };

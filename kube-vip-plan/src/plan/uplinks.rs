@@ -130,9 +130,12 @@ fn add_virtual_macs(config: &Config, uplinks: &mut BTreeMap<String, Uplink>) {
 
 /// Moves all uplinks that have an ingress hook to TC, even those on which an attached native XDP program could
 /// otherwise have stayed.
+///
+/// Despite its name, the field `xdp` selects any ingress hook: XDP, TC or none.
 fn require_tc(uplinks: &mut BTreeMap<String, Uplink>, reason: &str) {
     for uplink in uplinks.values_mut().filter(|uplink| uplink.xdp != XdpMode::None) {
-        // The field `xdp` holds the ingress hook. An uplink that is certain to use TC already keeps its own reason.
+        // With `keeps_native`, an earlier agent's XDP program may stay although the plan says TC. Only an uplink that
+        // is certain to use TC already keeps its own reason.
         let might_use_xdp = uplink.xdp != XdpMode::Tc || uplink.keeps_native;
         if might_use_xdp {
             uplink.reason = Some(reason.to_owned());

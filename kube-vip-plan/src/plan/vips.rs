@@ -50,20 +50,24 @@ fn interfaces_with(assigned: &[(IpAddr, u32)], address: IpAddr) -> impl Iterator
     matches.map(|(_, index)| *index)
 }
 
-/// Plans one address; `None` if it is not a VIP.
+/// Plans a single VIP as [`plan`] would, looking up the interfaces that have it. Returns `None` if the address is not a
+/// VIP.
 pub(super) fn plan_one(view: &View, address: &IpAddr) -> Option<Vip> {
     if !view.config.vips.contains(address) {
         return None;
     }
 
     let own_id = Symbol::from(&view.config.local_peer.id);
-    let interfaces =
-        assigned_addresses(view).filter(|(own, _)| own == address).map(|(_, index)| index);
+    let interfaces = assigned_addresses(view)
+        .filter(|(assigned, _)| assigned == address)
+        .map(|(_, interface)| interface);
     Some(plan_vip(view, own_id, address, interfaces))
 }
 
-/// Plans a VIP's state in the data plane: who owns it, and whether this host's kernel has the address (`held`) and may
-/// get its traffic. `assigned_to` yields the indices of the interfaces that have the address.
+/// Plans a VIP's state in the data plane. `assigned_to` yields the indices of the interfaces that have the address.
+///
+/// `owner` and `grant` say who has won the VIP's election. `held` is separate: it says that the address is assigned to
+/// an interface here, so that the kernel may get its traffic.
 fn plan_vip(
     view: &View,
     own_id: Symbol,
@@ -73,6 +77,7 @@ fn plan_vip(
     let config = &view.config;
     let record = config.vips.get(address);
     let mut vip = Vip {
+        // A guarded VIP drops all traffic except that to its balanced ports.
         guarded: record.is_some_and(|record| record.guarded),
         egress: record.is_some_and(|record| record.egress),
         has_virtual_mac: config.vips.macvlan(address).is_some(),
@@ -87,6 +92,7 @@ fn plan_vip(
             vip.owner = Some(own_id);
         }
         Some(VipRole::Follower { owner }) => vip.owner = *owner,
+        // A winner that is not eligible, or lacks the VIP's interface, must not act as the owner.
         Some(VipRole::Owner { .. }) | None => {}
     }
     let is_owner = vip.grant.is_some();

@@ -82,7 +82,7 @@ pub struct View {
 }
 
 impl View {
-    /// The view at startup, before any probe or election result.
+    /// Creates the view at startup, before any probe or election result.
     pub fn beginning(
         config: Arc<Config>,
         ports: ServicePorts,
@@ -95,8 +95,10 @@ impl View {
             hops: BTreeMap::new(),
             probes: Probes::new(),
             health: BTreeMap::new(),
+            // The cluster has no verdict on the backends' health.
             unready: None,
             secret: None,
+            // This host has no role in any election: neither in a VIP's, nor in that of the main Lease.
             standings: VipRoles::default(),
             leads: None,
             held_leases: BTreeSet::new(),
@@ -106,9 +108,11 @@ impl View {
             egress_ports: Arc::default(),
             fenced: false,
             converged: false,
+            // This host is not known to be partitioned from its peers.
             cut_off: false,
             has_service_proxy: false,
             drained: false,
+            // Only the nftables data plane records the state of IP forwarding. `None` stands for eBPF.
             forwards: None,
         }
     }
@@ -119,6 +123,8 @@ impl View {
     pub fn is_plain_host(&self) -> bool {
         let config = &self.config;
         let has_services = self.expects_services() || !self.ports.is_empty();
+        // A host's file can configure none of these: a Lease, VRRP peers that are discovered from Nodes, a local API
+        // server, or announcements by BGP or a routing table.
         let has_cluster = config.election.is_by_lease()
             || config.election.vrrp().is_some_and(|vrrp| vrrp.discovered)
             || config.local_server.is_some()
@@ -421,12 +427,14 @@ impl ProbeReply {
 }
 
 impl Probe {
-    /// Whether two probe results tell the same about a peer. Their timestamps are ignored.
+    /// Whether two probe results are equal, apart from their timestamps.
     pub fn says(&self, other: &Self) -> bool {
         let (Self::Answered(left), Self::Answered(right)) = (self, other) else {
             return self == other;
         };
 
+        // `hash` is the version of the peer's hash function, and `digest` identifies its hash seed. `narrow` means that
+        // full-sized packets are lost.
         left.version == right.version
             && left.hash == right.hash
             && left.digest == right.digest

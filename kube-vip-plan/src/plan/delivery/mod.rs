@@ -100,6 +100,7 @@ impl DeliveryPolicy {
             // Only Services can be forced through netfilter. For the control plane, a firewall rule that accepts all
             // translated connections would open the API server to every client.
             Datapath::Netfilter if is_service => Delivery {
+                // Whether the host's firewall forwards only the packets that have kube-proxy's mark.
                 forwards_only_marked: self.forwards_only_marked(port),
                 ..Delivery::through_netfilter(format!("{setting} is netfilter"))
             },
@@ -160,13 +161,16 @@ impl DeliveryPolicy {
     }
 
     /// Chooses whether the eBPF programs or netfilter translate a frontend's packets, so that the host's firewall rules
-    /// keep their effect. `Delivery::default()` stands for the eBPF programs.
+    /// keep their effect. The eBPF programs are the default.
     fn choose_by_firewall(&self, port: &TransportAddr, frontend: &Frontend) -> Delivery {
-        // Without kube-proxy, no rule can have been written for the VIP of a Service.
+        // A Service needs netfilter only for rules that were written for kube-proxy, which shows them the VIP. Without
+        // kube-proxy, there are no such rules.
         let is_service = service_name(frontend).is_some();
         if is_service && !self.has_kube_proxy {
             return Delivery::default();
         }
+        // If the rules are unknown, give a Service's packets the same way as under kube-proxy. The control plane's
+        // packets never take that way.
         if is_service && let Some(error) = &self.firewall.error {
             return Delivery::through_netfilter(format!("the firewall cannot be read: {error}"));
         }

@@ -26,11 +26,14 @@ struct RuleSearch<'a> {
 ///
 /// On the fast path, all rules see the backend's address. With netfilter, the rules before NAT see the VIP.
 pub(super) fn choose(rules: &[Rule], translations: &[Translation], is_service: bool) -> Delivery {
+    // Each search describes the first rule of one kind. A frontend rule matches only the VIP, and a backend rule only
+    // takes effect on the backend's address. A proxy mark rule drops forwarded packets without kube-proxy's mark.
     let search = RuleSearch { rules, translations };
     let frontend_rule = search.describe_frontend_rule();
     let nat_status_rule = search.describe_nat_status_rule();
     let backend_rule = search.describe_backend_rule();
     let proxy_mark_rule = search.describe_proxy_mark_rule();
+    // This flag makes kube-vip set that mark. It stays off if there is a backend rule, which marked packets could skip.
     let forwards_only_marked = proxy_mark_rule.is_some() && backend_rule.is_none();
 
     // netfilter cannot translate packets that conntrack ignores.
@@ -38,8 +41,8 @@ pub(super) fn choose(rules: &[Rule], translations: &[Translation], is_service: b
         return Delivery::fast(reason);
     }
 
-    // A rule that admits all translated connections must not open the control plane to all clients. It never has under
-    // the Go version of kube-vip, which does not translate that VIP.
+    // A rule that admits all translated connections must not open the control plane to all clients. Such a rule is
+    // harmless under the Go version of kube-vip, which does not translate the control plane's VIP.
     if !is_service && let Some(reason) = nat_status_rule {
         return Delivery::fast(reason);
     }
@@ -51,7 +54,8 @@ pub(super) fn choose(rules: &[Rule], translations: &[Translation], is_service: b
         return Delivery::fast(reason);
     }
 
-    // Any of the remaining kinds of rule works as intended only if netfilter translates.
+    // Any of the remaining kinds of rule works as intended only if netfilter translates. The last kind is any other
+    // rule whose result may differ between the VIP and a backend.
     let rule_needing_netfilter = frontend_rule
         .or(nat_status_rule)
         .or(proxy_mark_rule)
@@ -130,12 +134,13 @@ impl Translation {
     /// Whether the firewall rule may give another result for the VIP than for the backend's address. It sees the VIP if
     /// netfilter translates the packet, and the backend's address if the eBPF programs do.
     fn rule_may_tell_vip_from_backend(&self, rule: &Rule) -> bool {
+        // A rule that runs after NAT never sees the VIP, unless it reads conntrack's original destination.
         if !rule.sees_vip() {
             return false;
         }
 
-        // A test that could not be parsed is assumed to tell them apart. The exception is one that may mean "any
-        // address of this host", if the backend has such an address: the rule then applies in both cases.
+        // A test that could not be parsed is assumed to tell them apart. But it may just test for "any address of this
+        // host" (`may_mean_host`). If the backend has such an address, that test matches the VIP and the backend alike.
         let is_unparsed = rule.selector.is_opaque;
         let applies_to_backend = self.is_backend_on_host && rule.selector.may_mean_host;
         if is_unparsed && !applies_to_backend {
@@ -162,8 +167,8 @@ impl Translation {
         is_notrack && names_destination && rule.matches(&self.frontend)
     }
 
-    /// Whether the rule restricts who may reach the backend's own address, and takes effect only on the fast path,
-    /// where the eBPF programs translate a packet before the firewall sees it.
+    /// Whether the rule restricts who may reach the backend's own address, and would lose that effect if netfilter
+    /// translated the packets instead of the eBPF programs. Each helper tests both conditions.
     pub(super) fn rule_restricts_backend(&self, rule: &Rule) -> bool {
         if !rule.selector.has_verdict() || !rule.matches(&self.backend) {
             return false;
@@ -186,17 +191,20 @@ impl Translation {
         is_specific && selector.names_address() && !rule.matches(&self.frontend)
     }
 
-    /// Whether a rule that runs after NAT and matches the backend is meant for that backend's clients, but would be
-    /// skipped, because an earlier rule accepts all connections that netfilter has translated.
+    /// Whether a rule restricts a backend's clients, but would be skipped if netfilter translated their packets. The
+    /// caller has checked that the rule does not run before NAT, and that it matches the backend.
     fn rule_restricts_backend_after_nat(&self, rule: &Rule) -> bool {
+        // A `shortcut` is an earlier rule that accepts all connections that netfilter has translated.
         let follows_accept_rule =
             rule.position.shortcut.is_some() && self.traverses_hook_after_nat(rule);
 
-        // Only a rule that names the backend's address is clearly meant for its clients.
+        // A rule restricts a port if it closes the port, or applies only to certain sources. `bans_clients` covers a
+        // rule that denies certain sources on any port.
         let selector = &rule.selector;
         let restricts_port = selector.names_port()
             && (selector.sources != Sources::All || selector.action == Action::Deny);
         let restricts_clients = selector.bans_clients() || restricts_port;
+        // Only a rule that names the backend's address is clearly meant for its clients.
         follows_accept_rule && selector.names_address() && restricts_clients
     }
 

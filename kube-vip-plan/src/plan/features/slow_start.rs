@@ -51,6 +51,7 @@ pub fn apply(view: &mut View, started: Instant, now: Instant) -> Option<Instant>
 /// The step of slow start that a recovered backend is in, counted from 1, and the time at which that step ends. Returns
 /// `None` once `duration` has passed since it recovered.
 fn current_step(health: &Health, duration: Duration, now: Instant) -> Option<(u32, Instant)> {
+    // The last step, `STEPS`, is the full weight and begins when `duration` ends. The others share the duration.
     let interval = duration / (STEPS - 1);
     for step in 1..STEPS {
         let end = health.since + interval * step;

@@ -56,7 +56,8 @@ fn plan(view: &View, plan: &mut NetworkPlan) {
 
     add_dhcp_clients(view, plan);
     if !plan.dhcp.is_empty() {
-        // Go kube-vip derives the identifiers of its DHCPv6 clients (IAIDs) from these.
+        // Go kube-vip derives the identifier (IAID) of a DHCPv6 client from its node's MAC address. Our clients need
+        // these addresses to take over such a client's lease.
         plan.node_macs = node_macs(view);
     }
 
@@ -196,16 +197,18 @@ fn attach_macvlan(
         return Ok(None);
     }
 
+    let existing_index_and_is_up = view.links.get(&macvlan.name).map(|link| (link.index, link.up));
     let sublink = Sublink {
         parent: parent.index,
         kind: SublinkKind::Macvlan(Arc::clone(macvlan)),
-        found: view.links.get(&macvlan.name).map(|link| (link.index, link.up)),
+        found: existing_index_and_is_up,
     };
     links.insert(macvlan.name.clone(), sublink);
 
     if !is_up(view, macvlan) {
         return Ok(None);
     }
+    // The client sends its frames on the parent, with the macvlan's MAC address as their source.
     Ok(Some(Attachment { interface: parent.index, mac: Mac(macvlan.mac) }))
 }
 
@@ -257,6 +260,7 @@ pub(in crate::plan) fn is_up(view: &View, macvlan: &Macvlan) -> bool {
 /// does a neighbour entry for a VIP.
 fn is_mac_taken(view: &View, mac: Mac) -> bool {
     let groups = LinkGroups::of(&view.config.instance);
+    // The agent marks its macvlans with a link group, and moves links to another group just before it deletes them.
     let own_groups = [groups.macvlan, groups.deleted];
     if view.links.values().any(|link| link.mac == mac && !own_groups.contains(&link.group)) {
         return true;

@@ -84,7 +84,8 @@ impl Feature for Planner {
     /// driver has last reported. If UPnP is unavailable, each of those Services gets a warning instead.
     fn configure(&self, requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
         let is_available = inputs.settings.upnp && inputs.settings.announce == Announce::Link;
-        let mut forwards = PortForwards::stored_in(inputs.published).clone();
+        let driver_reports = inputs.published;
+        let mut forwards = PortForwards::stored_in(driver_reports).clone();
 
         for &(name, service) in requested {
             if !is_available {
@@ -94,15 +95,17 @@ impl Feature for Planner {
                 continue;
             }
 
-            let (lease, warning) = lease(service);
+            let (lease, warning) = port_forward_duration(service);
             if let Some(warning) = warning {
                 warn(config, name, warning);
             }
 
+            // This is the gateway's address that the Service's status has published so far.
             let gateway_address = self.external_address(service);
             let request = config::Upnp { lease, published: gateway_address };
             Arc::make_mut(&mut config.network).upnp.insert(name.clone(), request);
 
+            // After a failover, the status also supplies the forwarded ports, until this host has asked the gateway.
             if let Some(gateway_address) = gateway_address {
                 forwards.adopt_ports_from_status(name, service, gateway_address);
             }
@@ -205,7 +208,7 @@ fn placeholder(inputs: Inputs<'_>, address: &IpAddr, interface: Option<&str>) ->
 
 /// Reads how long a Service's UPnP port forwards are leased for. An invalid annotation gives the default, as in the Go
 /// version of kube-vip, together with a warning. Zero is exempt from the minimum.
-fn lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
+fn port_forward_duration(service: &Service) -> (Duration, Option<ServiceCondition>) {
     let expected = "a duration like 30m, so 1h is used";
     match parse(service, "upnp-lease-duration", expected, words::milliseconds) {
         Ok(Some(0)) => (Duration::ZERO, None),
@@ -258,7 +261,8 @@ mod tests {
             [("1h30m", 5400, false), ("0", 0, false), ("1ms", 10, false), ("-1h", 3600, true)]
         {
             let annotations = [("upnp-lease-duration", text)].into_iter().collect();
-            let (lease, warning) = lease(&Service { annotations, ..Service::default() });
+            let (lease, warning) =
+                port_forward_duration(&Service { annotations, ..Service::default() });
             assert_eq!((lease, warning.is_some()), (Duration::from_secs(seconds), warns), "{text}");
         }
     }

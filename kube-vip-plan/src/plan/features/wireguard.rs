@@ -187,6 +187,7 @@ pub fn stranded_services(view: &View, plan: &WireGuardPlan) -> BTreeMap<Name, St
     let mut errors = BTreeMap::new();
     for tunnel in plan.owned.values() {
         for (_, balancer) in ports_at(&view.ports, tunnel.config.vip.addr()) {
+            // `shared_address` returns the error message, if another Service has the same VIP.
             if is_stranded(view, balancer)
                 && let Some(name) = service_name(view, balancer)
                 && let Some(error) = shared_address(&view.config, name)
@@ -213,7 +214,7 @@ fn service_name<'a>(view: &'a View, balancer: &LoadBalancer) -> Option<&'a Name>
     view.config.services.keys().find(|key| &*key.namespace == namespace && &*key.name == name)
 }
 
-/// The device of a VIP that this host owns, once this agent has set it up.
+/// Returns the name and state of a VIP's WireGuard device, if this host owns the VIP and has set the device up.
 pub(in crate::plan) fn owned_tunnel_link<'a>(
     view: &'a View,
     vip: &IpAddr,
@@ -221,9 +222,11 @@ pub(in crate::plan) fn owned_tunnel_link<'a>(
     let tunnel = view.config.tunnel(vip)?;
     let (name, link) = view.links.get_key_value(&tunnel.name)?;
 
-    let is_ours = link.up && link.group == LinkGroups::of(&view.config.instance).wireguard();
-    let is_owned = matches!(view.standings.get(vip), Some(VipRole::Owner { .. }));
-    (is_ours && is_owned).then_some((name, link))
+    let is_set_up_by_agent =
+        link.up && link.group == LinkGroups::of(&view.config.instance).wireguard();
+    let role = view.standings.get(vip);
+    let owns_vip = matches!(role, Some(VipRole::Owner { .. }));
+    (is_set_up_by_agent && owns_vip).then_some((name, link))
 }
 
 /// The devices that the balancer runs on.

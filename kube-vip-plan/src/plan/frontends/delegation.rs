@@ -296,8 +296,8 @@ fn has_lost_programs(view: &View, peer: &Peer) -> bool {
 /// Names a ready Pod to which this host has no direct path, as a reason to leave the port to the service proxy. Returns
 /// `None` if there is no such Pod, or if the proxy would do no better.
 ///
-/// A path by NAT does not count as direct: it goes around the network plugin with the VIP as its source, which
-/// NetworkPolicies and port security reject, and no probe can tell whether they do.
+/// A path by NAT does not count as direct. It goes around the network plugin with the VIP as its source.
+/// NetworkPolicies or port security may reject that, and no probe can detect it.
 fn missing_path_reason(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -310,7 +310,8 @@ fn missing_path_reason(
         backends.iter().filter(|(address, pod)| pod.weight > 0 && !topology.is_vip(&address.ip()));
     let has_direct_pod = ready_pods.clone().any(|(_, pod)| has_direct_path(pod));
 
-    // With `externalTrafficPolicy: Local`, the proxy would give outside clients only this node's Pods.
+    // A Service preserves the client's address if it has `externalTrafficPolicy: Local`. The proxy would then give
+    // outside clients only this node's Pods.
     let has_policy_local = nat::preserves_client_ip(balancer);
     if has_direct_pod && has_policy_local {
         return None;
@@ -318,11 +319,12 @@ fn missing_path_reason(
 
     for (address, pod) in ready_pods.filter(|(_, pod)| !has_direct_path(pod)) {
         let address = address.ip();
-        // The proxy cannot reach a Pod on a node that has stopped answering probes either.
+        // This node took forwarded packets until it stopped answering probes. The proxy cannot reach it either.
         if is_on_silent_peer(topology, balancer, address, pod) {
             continue;
         }
-        // Nor can it reach one on an offline node, so the other Pods are better served from here.
+        // This node does not even answer ARP. If any other Pod has a direct path, it is better served from here than by
+        // the proxy, which would keep using the offline node.
         if has_direct_pod && is_offline(topology.view, address, pod) {
             continue;
         }

@@ -108,11 +108,14 @@ impl PortPlanner<'_, '_> {
         balancer: &Arc<LoadBalancer>,
     ) -> Option<(TransportAddr, Arc<Frontend>)> {
         let (vip, ..) = *port;
+        // `lacks_frontend` means that the port is configured to have none, and is left to the service proxy.
         if !self.topology.vips.contains_key(&vip) || balancer.lacks_frontend() {
             return None;
         }
 
         let last_frontend = self.last.and_then(|last| last.frontend(port));
+        // The last frontend needs no replanning if neither its Pods nor the forwarding paths to their nodes have
+        // changed. `last_with_valid_paths` is the last plan again, but `None` if those paths have changed.
         let has_same_inputs =
             self.last_with_valid_paths.is_some_and(|last| last.has_same_pods(port, balancer));
         let frontend = match last_frontend {
@@ -218,11 +221,14 @@ pub(super) fn ports_without_listener(
 ) -> BTreeSet<TransportAddr> {
     let mut ports = BTreeSet::new();
     for balancer in &config.load_balancers {
+        // Skip the load balancers on host addresses, and those whose packets bypass kube-vip.
         if !balancer.bind_to_vip || !is_balanced(balancer) {
             continue;
         }
 
         let options = config.options_of(&balancer.name);
+        // `on` yields the VIPs that serve this load balancer. `covers` says whether one of its TCP proxy's wildcard
+        // addresses includes a VIP.
         let balancer_vips = balancer.on(&config.vips);
         for vip in balancer_vips.filter(|vip| is_owned(vips, vip)) {
             let port = frontend_key(balancer, *vip);
@@ -267,7 +273,8 @@ fn configured_frontends(topology: &Topology<'_>) -> FrontendsByPort {
         }
     }
 
-    frontends.retain(|(address, ..), frontend| !is_left_to_tcp_proxy(view, *address, frontend));
+    frontends
+        .retain(|(address, ..), frontend| !is_ruled_out_by_tcp_proxy(view, *address, frontend));
     frontends
 }
 
@@ -280,13 +287,16 @@ fn add_host_frontends(
 ) {
     let config = &topology.view.config;
 
-    // The peers' addresses need frontends too, so that this host delivers the packets that the peers forward.
+    // First the configured addresses of all hosts, including this one. The peers' addresses need frontends too, so that
+    // this host delivers the packets that the peers forward.
     for address in config.peers().flat_map(|peer| &peer.addresses) {
         let frontend = plan_frontend(topology, balancer, *address);
         frontends.insert(frontend_key(balancer, *address), Arc::new(frontend));
     }
 
-    for address in host_addresses(topology.view) {
+    // Then this host's further addresses. `topology.host_addresses` has the configured ones, which are done.
+    let own_addresses = host_addresses(topology.view);
+    for address in own_addresses {
         let is_known_to_peers = topology.host_addresses.contains(&address);
         if !is_known_to_peers {
             let frontend = plan_local_only_frontend(topology, balancer, address);
@@ -308,30 +318,33 @@ fn plan_local_only_frontend(
         return frontend;
     }
 
+    // The load balancer's TCP proxy listens here if one of its wildcard addresses covers this address.
     let tcp_proxy_listens = config.options_of(&balancer.name).covers(address);
     if tcp_proxy_listens {
         // Removing the backends makes the caller drop this frontend, which leaves the address to the TCP proxy.
         frontend.backends.clear();
     } else {
         frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
-        // Whether all backends are down must be judged again among the remaining ones.
+        // Whether all backends are down must be judged again among the remaining ones. The address is this host's own,
+        // which only matters for backends that are reached by NAT.
         let owns_address = true;
         exclude_unhealthy(&mut frontend, balancer.all_down, owns_address);
     }
     frontend
 }
 
-/// Whether a configured load balancer must have no frontend at `address`, because its TCP proxy decides what happens to
-/// connections there.
-fn is_left_to_tcp_proxy(view: &View, address: IpAddr, frontend: &Frontend) -> bool {
+/// Whether a configured load balancer must have no frontend at `address`, because of the addresses on which its TCP
+/// proxy listens. Either that proxy serves the port there, or nothing may.
+fn is_ruled_out_by_tcp_proxy(view: &View, address: IpAddr, frontend: &Frontend) -> bool {
     let options = view.config.options_of(&frontend.name);
-    let listens_on_wildcard = options.covers(address);
-    if listens_on_wildcard {
+    let proxy_listens_on_wildcard = options.covers(address);
+    if proxy_listens_on_wildcard {
         // The proxy takes over if the data plane has no path to any backend.
         frontend.backends.values().all(|backend| matches!(backend.way, ForwardingPath::None(_)))
     } else {
         // If the proxy has a list of addresses, the host's other addresses must not serve the port at all.
-        frontend.host_address && !options.listen.is_empty()
+        let is_on_host_address = frontend.host_address;
+        is_on_host_address && !options.listen.is_empty()
     }
 }
 
@@ -407,8 +420,9 @@ fn frontend_with_pods(
 ) -> Frontend {
     let paths = topology.node_paths(balancer, vip);
     // If a Pod's path depends only on its node, the frontend holds just the balancer's list of Pods and a path per
-    // node. That saves planning a backend for each Pod.
-    let has_one_path_per_node = uses_node_paths(topology.view, balancer, vip)
+    // node. That saves planning a backend for each Pod. It takes a port with default settings, and no backend at a
+    // host's address or a VIP.
+    let has_one_path_per_node = has_settings_for_node_paths(topology.view, balancer, vip)
         && backends_of_same_family(balancer, vip)
             .all(|backend| is_pod_on_known_node(topology, &paths, backend));
     if has_one_path_per_node {
@@ -420,6 +434,7 @@ fn frontend_with_pods(
         return frontend;
     }
 
+    // Otherwise each backend is planned by itself. `plan_frontend` restores the paths to silent nodes too.
     let mut frontend = plan_frontend(topology, balancer, vip);
     // A backend whose address is itself a VIP could form a forwarding loop, so it gets no path.
     for (address, backend) in &mut frontend.backends {
@@ -432,7 +447,7 @@ fn frontend_with_pods(
 
 /// Whether the port can use the usual path to each node for all Pods there, so that its backends need not be planned
 /// one by one.
-fn uses_node_paths(view: &View, balancer: &LoadBalancer, vip: IpAddr) -> bool {
+fn has_settings_for_node_paths(view: &View, balancer: &LoadBalancer, vip: IpAddr) -> bool {
     let has_default_settings = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
         && balancer.health_check.is_none()
         && view.config.wireguard.is_none()
@@ -474,6 +489,8 @@ fn plan_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAd
     // Backends on hosts that have just stopped answering may keep their paths for a while.
     silent_hosts::restore_paths(topology, balancer, address, &mut frontend);
 
+    // Only the address's owner reaches backends by NAT, so its own failed check of such a backend overrules the
+    // cluster's verdict.
     let owns_address = if balancer.bind_to_vip {
         is_owned(topology.vips, &address)
     } else {
@@ -497,9 +514,11 @@ fn plan_backend(
     let Some(check) = checks::l4_check(&view.config, balancer, backend) else { return planned };
 
     planned.health = view.health.get(&check).cloned().map(Box::new);
+    // If the hosts vote on health, `unready` lists the checks that fail according to the cluster.
     if let Some(down_for_cluster) = &view.unready {
-        // The set holds the text that identifies each failing check. Usually it is empty, which saves formatting one.
+        // `question` formats the text that identifies a check in that set. Usually the set is empty, which saves that.
         let is_up = down_for_cluster.is_empty() || !down_for_cluster.contains(&check.question());
+        // `agreed` holds the cluster's verdict: true means up.
         planned.agreed = Some(is_up);
     }
     planned
@@ -566,15 +585,18 @@ fn source_ranges(balancer: &LoadBalancer, address: IpAddr) -> Option<BTreeSet<Ip
 /// Marks a frontend's unhealthy backends as excluded from new connections.
 ///
 /// If all usable backends have failed their health checks, none is excluded (the frontend fails open), unless
-/// `all_down` says to refuse. `owns_address` tells whether this host owns the frontend's address.
-fn exclude_unhealthy(frontend: &mut Frontend, all_down: AllDown, owns_address: bool) {
+/// `all_down_policy` says to refuse.
+///
+/// `owns_address` tells whether this host owns the frontend's address. Only the owner reaches backends by NAT, so its
+/// own failed check of such a backend overrules the cluster's verdict.
+fn exclude_unhealthy(frontend: &mut Frontend, all_down_policy: AllDown, owns_address: bool) {
     let mut usable = frontend.backends.values().filter(|backend| backend.is_usable()).peekable();
     let has_usable = usable.peek().is_some();
     let all_failed = usable.all(|backend| {
         let is_pending = backend.health.as_deref().is_some_and(Health::is_pending);
         backend.is_down(owns_address) && !is_pending
     });
-    let fails_open = has_usable && all_failed && all_down != AllDown::Refuse;
+    let fails_open = has_usable && all_failed && all_down_policy != AllDown::Refuse;
 
     frontend.all_down = fails_open;
     for backend in frontend.backends.values_mut() {

@@ -20,14 +20,18 @@ impl DepartedVips {
         self.claimed.clone_from(addresses);
     }
 
-    /// Puts the removed VIPs that another agent still answers for back into `plan`, as VIPs that this host does not
-    /// own, so that nothing on this host answers for them. Then remembers the plan's VIPs for the next call.
+    /// Puts a removed VIP back into `plan` while another agent still answers for it (`claimed`). Then remembers the
+    /// plan's VIPs for the next call.
+    ///
+    /// Another program on this host may have the address too. As long as it is a VIP that this host does not own, the
+    /// data plane keeps that program from answering.
     pub(super) fn add_to(&mut self, plan: &mut Cow<'_, DataPlane>) {
         for address in &self.claimed {
             // Routed VIPs are never kept from answering (fenced), so they need not stay.
             let was_fenced = self.previous.get(address).is_some_and(|vip| !vip.routed);
             if was_fenced && !plan.vips.contains_key(address) {
-                plan.to_mut().vips.insert(*address, Vip::default());
+                let not_owned = Vip::default();
+                plan.to_mut().vips.insert(*address, not_owned);
             }
         }
 

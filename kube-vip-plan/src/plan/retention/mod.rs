@@ -92,7 +92,7 @@ impl Retention {
     /// Returns `desired` with the ports and VIPs added back that have left the plan but are still kept at `now`, for
     /// the sake of their open connections. The second value lists what is kept but cannot be expressed in the plan.
     ///
-    /// Each call also remembers its result, to find out what the next plan lacks.
+    /// Each call remembers the frontends that it returns, so that later calls can tell what has been removed.
     pub fn extend<'a>(
         &mut self,
         desired: &'a DataPlane,
@@ -100,10 +100,11 @@ impl Retention {
         now: Instant,
     ) -> (Cow<'a, DataPlane>, Retained) {
         let mut plan = Cow::Borrowed(desired);
+        // Ports are removed either from Services or, outside Kubernetes, from the host's configuration file.
         self.add_removed_service_ports(&mut plan, maps, now);
         self.add_retired_file_ports(&mut plan, maps, now);
 
-        // Removed VIPs are added after the ports, because a port would otherwise be kept for an address that is gone.
+        // The steps above give up a port whose VIP is gone. So the removed VIPs must be put back only after them.
         self.departed_vips.add_to(&mut plan);
 
         // A UDP port's local Pods are kept for a moment after Pods on another node have replaced them.
@@ -134,8 +135,10 @@ impl Retention {
         self.removed_service_ports.add_to(plan, now);
     }
 
-    /// Puts the ports that the configuration file of a host outside Kubernetes has dropped back into `plan`. They are
-    /// given up only if the eBPF maps probably do lack room: the maps are crowded, and their last update failed.
+    /// Keeps ports in `plan` that were removed from the configuration file of a host outside Kubernetes, so that their
+    /// open connections can finish.
+    ///
+    /// They are given up if the eBPF maps seem to be full: the maps are crowded, and their last update failed.
     fn add_retired_file_ports(
         &mut self,
         plan: &mut Cow<'_, DataPlane>,

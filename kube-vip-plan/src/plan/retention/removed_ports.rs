@@ -84,6 +84,7 @@ impl RemovedPort {
         let (address, _, Protocol::Tcp) = port else { return false };
         let Some(vip) = desired.vips.get(address) else { return false };
         if !self.is_draining {
+            // This moves `deadline` from the end of the first phase to the end of the second.
             self.start_draining(vip);
         }
         now < self.deadline
@@ -93,11 +94,12 @@ impl RemovedPort {
     fn start_draining(&mut self, vip: &Vip) {
         let frontend = Arc::make_mut(&mut self.frontend);
         frontend.replace_backends(BTreeMap::new());
-        // A guarded VIP drops traffic to closed ports instead of refusing it.
+        // Without backends, the port should behave like a closed one. Some VIPs are configured to drop traffic to
+        // closed ports instead of refusing it (`guarded`). The flag `silent` makes a frontend do the same.
         frontend.silent = vip.guarded;
 
         self.is_draining = true;
-        // Both times count from the port's removal.
+        // The deadline was the time of removal plus `SERVING_TIME`. It becomes that time plus `DRAINING_TIME`.
         self.deadline += DRAINING_TIME - SERVING_TIME;
     }
 }

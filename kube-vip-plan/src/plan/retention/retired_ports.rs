@@ -34,6 +34,7 @@ impl RetiredPorts {
 
         self.ports.retain(|port, retired| {
             let (address, ..) = port;
+            // A port on a host's own address has saved that address's entry, so it cannot lose it.
             let has_address = retired.host_address.is_some() || desired.vips.contains_key(address);
             let is_expired =
                 desired.drain_timeout.is_some_and(|limit| now >= retired.since + limit);
@@ -41,7 +42,8 @@ impl RetiredPorts {
         });
 
         // The eBPF programs reverse NAT only for replies to a port in `nat_ports`. If the new plan has no such range,
-        // the connections of the retired ports still need the old one.
+        // the connections of the retired ports still need the old one. `add_to` copies it from `last_plan` into the
+        // plan.
         let needs_old_range = desired.nat_ports.is_empty() && !self.ports.is_empty();
         let nat_ports = if needs_old_range { self.last_plan.nat_ports } else { desired.nat_ports };
         self.last_plan = DataPlane { nat_ports, ..desired.clone() };
@@ -67,7 +69,8 @@ impl RetiredPorts {
         }
     }
 
-    /// Puts the retired ports back into the plan, with the host addresses and NAT ports that their connections need.
+    /// Puts the retired ports back into the plan, with the host addresses and NAT ports that their connections need. A
+    /// port is retired if it was removed from the configuration, but may still have open connections.
     pub(super) fn add_to(&self, plan: &mut Cow<'_, DataPlane>) {
         if self.ports.is_empty() {
             return;
@@ -78,15 +81,16 @@ impl RetiredPorts {
         extended.nat_ports = self.last_plan.nat_ports;
         for (port, retired) in &self.ports {
             let (address, port_number, _) = *port;
-            // `vips` also has entries for the hosts' own addresses, which leave the plan with their last port.
+            // `vips` also has entries for the hosts' own addresses. Such an entry leaves the plan with its last port,
+            // so restore the copy that was saved with the port.
             if let Some(entry) = &retired.host_address
                 && !extended.vips.contains_key(&address)
             {
                 extended.vips.insert(address, entry.clone());
             }
 
-            // The host that clients send to stops balancing new connections. Any other host still serves those that are
-            // forwarded to it.
+            // If clients send to this host, their new connections go to its TCP stack, which refuses them unless a
+            // process listens. Otherwise this host still serves the connections that are forwarded to it.
             let frontend = if receives_clients(extended, address) {
                 let socket_address = SocketAddr::new(address, port_number);
                 passing_to_tcp_stack(&retired.frontend, socket_address, &local_id)
@@ -125,7 +129,8 @@ fn passing_to_tcp_stack(old: &Frontend, address: SocketAddr, local_id: &str) -> 
 
     Frontend {
         backends: BTreeMap::from([(address, tcp_stack)]),
-        // In this message for users, "the kernel" means the eBPF programs, as opposed to the user-space TCP proxy.
+        // `delegated` holds the reason why the port is not balanced, for users. They know the eBPF programs as "the
+        // kernel".
         delegated: Some("the kernel no longer balances this port".into()),
         affinity: Affinity::None,
         rate_limit: None,

@@ -59,7 +59,7 @@ impl FixedPorts {
 pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPorts> {
     let egress_vips = desired.egress.relays.keys();
     let mut by_vip: BTreeMap<IpAddr, FixedPorts> =
-        egress_vips.map(|vip| (*vip, preserved_ranges(view, desired, vip))).collect();
+        egress_vips.map(|vip| (*vip, plan_kept_ranges(view, desired, vip))).collect();
 
     for (name, egress) in &view.config.egress.services {
         let Some(service) = view.config.services.get(name) else { continue };
@@ -77,19 +77,19 @@ pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPort
     by_vip
 }
 
-/// Finds the ranges of UDP source ports that this node's Pods can keep behind a VIP, because replies to those ports
-/// arrive here.
+/// Finds the ranges of UDP source ports that source NAT can leave unchanged for this node's Pods, because replies to
+/// those ports of the VIP arrive here. The ranges are returned in `kept`.
 ///
 /// The nodes claim the VIP's ports in blocks of 256. A node gets the replies to its own blocks. The node with the
 /// lowest block, the holder, also gets those to the blocks that nobody has claimed.
-fn preserved_ranges(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
+fn plan_kept_ranges(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
     let Some(claims) = &view.egress_ports.claims else { return FixedPorts::default() };
     let own_id = &view.config.local_peer.id;
     let holder_id = node_with_lowest_block(claims, vip);
     let mut blocks = claims.get(own_id).map(|claim| claim.blocks(vip)).unwrap_or_default();
 
-    // Unclaimed blocks are not used if any node is reached through a tunnel. The eBPF programs can tunnel only whole
-    // blocks, which would also divert the TCP ports of Services and hosts in them.
+    // The holder does not use the unclaimed blocks if any node is reached through a tunnel. The eBPF programs tunnel
+    // replies by whole blocks, and these blocks also contain TCP ports that Services and hosts listen on.
     if holder_id == Some(own_id) && !has_tunnelled_node(desired, vip) {
         let claimed: Blocks = claims.values().flat_map(|claim| claim.blocks(vip)).collect();
         let unclaimed = (0..=block(MAX_FIXED_PORT)).filter(|number| !claimed.contains(number));
@@ -102,6 +102,7 @@ fn preserved_ranges(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts 
     FixedPorts {
         kept: port_ranges(&blocks, served_ports),
         holder: remote_holder.and_then(|peer| relay::on_link_address(view, peer, vip)),
+        // The caller adds the Services' own ports here.
         listed: BTreeMap::new(),
     }
 }
@@ -180,6 +181,8 @@ fn reply_path_of_service_port(
     let is_local = view.is_local_pod(pod);
     let is_balanced_by_ebpf = view.uses_ebpf() && balancer.forwarding != Forwarding::Bypass;
     if is_balanced_by_ebpf {
+        // The load balancer takes the replies to the Pod's node like any client's packets, so only that node needs an
+        // entry for the port.
         let can_keep_port = is_local && can_balance_replies(view, desired, balancer, vip, port);
         return can_keep_port.then_some(ListedPort::Balanced(pod.address));
     }
@@ -188,6 +191,7 @@ fn reply_path_of_service_port(
         return Some(ListedPort::Tracked(pod.address));
     }
 
+    // Replies can be relayed only to a peer that has claimed blocks of the VIP's source ports.
     let mut egress_peers = relay::peers_with_blocks(view, &vip).map(|(peer, _)| peer);
     let pod_host = egress_peers.find(|peer| pod.node.as_deref() == Some(&peer.id))?;
     relay::on_link_address(view, pod_host, &vip).map(ListedPort::Relayed)
@@ -215,15 +219,18 @@ fn can_balance_replies(
         return false;
     }
 
-    // The source NAT of such a port needs the conntrack mark, which WireGuard tunnels use for routing.
+    // Preserving a Service's own port in source NAT takes the conntrack mark. A WireGuard tunnel needs that mark for
+    // routing, so the two cannot be combined.
     let Some(vip_config) = view.config.vips.get(&vip) else { return false };
     if vip_config.announce == Announce::WireGuard {
         return false;
     }
 
-    // A frontend that is `delegated` leaves its packets to the service proxy.
     let frontend = desired.dataplane.frontends.get(&(vip, port, Protocol::Udp));
-    frontend.is_some_and(|frontend| frontend.delegated.is_none())
+    frontend.is_some_and(|frontend| {
+        let is_left_to_service_proxy = frontend.delegated.is_some();
+        !is_left_to_service_proxy
+    })
 }
 
 #[cfg(test)]

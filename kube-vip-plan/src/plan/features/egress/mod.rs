@@ -161,7 +161,7 @@ impl EgressPlan {
     /// Adds a source NAT rule to a Pod, unless the Pod has no address of the VIP's IP family, or replies to the VIP
     /// could not reach this node. In any case, it records that this node needs source ports of that VIP.
     ///
-    /// An error is a problem to report for the Service. It does not mean that nothing was added.
+    /// An error is a problem to report for the Service. The rule may have been added all the same.
     fn add_rule(
         &mut self,
         view: &View,
@@ -180,6 +180,7 @@ impl EgressPlan {
             return Err(format!("Pods do not connect from {vip}, because {cause}"));
         }
 
+        // The Pod's UID and restart count together identify its network namespace, or sandbox.
         let (uid, _restart_count) = &pod.sandbox;
         let pod_nat = self.nat.pods.entry(*pod_address).or_insert_with(|| PodNat {
             uid: uid.clone(),
@@ -189,7 +190,7 @@ impl EgressPlan {
         pod_nat.rules.push(rule);
         self.nat.blocks.entry(vip).or_insert_with(|| claimed_port_blocks(view, &vip));
 
-        self.check_rule(vip, pod_address)
+        self.check_source_ports_and_pod_network(vip, pod_address)
     }
 
     /// Records that this node needs source ports of an egress VIP, and which blocks of 256 ports it may claim.
@@ -202,7 +203,11 @@ impl EgressPlan {
 
     /// Reports a problem with the source NAT rule that was added for a Pod: this node has no source ports of `vip` yet,
     /// or the Pod's address is outside the cluster's known networks.
-    fn check_rule(&self, vip: IpAddr, pod_address: &IpAddr) -> Result<(), String> {
+    fn check_source_ports_and_pod_network(
+        &self,
+        vip: IpAddr,
+        pod_address: &IpAddr,
+    ) -> Result<(), String> {
         let source_port_blocks = &self.nat.blocks[&vip];
         if source_port_blocks.is_empty() {
             return Err(format!(
@@ -258,8 +263,8 @@ fn pod_networks(view: &View) -> Vec<IpNet> {
 
 /// The destinations that count as inside the cluster: Pods, VIPs, Services and nodes.
 fn cluster_networks(view: &View) -> Vec<IpNet> {
-    /// Each network becomes an nftables rule, so the VIPs are limited. Beyond this number, most VIPs are not assigned
-    /// to an interface anyway.
+    /// The most VIPs to list, because each network becomes an nftables rule. A host with more than this does not assign
+    /// most of them to an interface.
     const MAX_VIPS: usize = 1024;
 
     let config = &view.config;
@@ -275,9 +280,10 @@ fn cluster_networks(view: &View) -> Vec<IpNet> {
     let discovered_service_networks = &view.egress_pods.networks.services;
     networks.extend(configured_service_networks.unwrap_or(discovered_service_networks));
 
-    let peer_addresses = config.peers().flat_map(|peer| &peer.addresses);
-    let link_addresses = config.link_addresses.values().flatten();
-    let hosts = peer_addresses.chain(link_addresses).chain(&config.egress.control_planes);
+    let main_node_addresses = config.peers().flat_map(|peer| &peer.addresses);
+    let further_node_addresses = config.link_addresses.values().flatten();
+    let hosts =
+        main_node_addresses.chain(further_node_addresses).chain(&config.egress.control_planes);
     networks.extend(hosts.copied().map(IpNet::from));
 
     IpNet::aggregate(&networks)

@@ -47,11 +47,13 @@ pub struct StrictPod {
 
 impl Policy {
     /// Plans the details that the egress rules need besides plain source NAT: the UDP source ports to preserve, the
-    /// firewall marks that route packets into WireGuard tunnels, and the neighbours to which replies are relayed.
+    /// firewall marks that route packets into WireGuard tunnels, and the interfaces and MAC addresses of the nodes to
+    /// which replies are relayed.
     pub fn of(view: &View, desired: &Desired) -> Self {
         let mut policy = Self { ports: fixed_ports::plan(view, desired), ..Self::default() };
 
-        for vip in desired.egress.nat.blocks.keys() {
+        let vips_of_local_pods = desired.egress.nat.blocks.keys();
+        for vip in vips_of_local_pods {
             if let Some(tunnel) = view.config.features.tunnels.get(vip) {
                 policy.marks.insert(*vip, tunnel.mark);
             }
@@ -117,8 +119,9 @@ impl Strict {
         }
 
         if !features.is_namespaced {
-            // An agent that sees all namespaces knows every running Pod. Any other address in the Pod networks is thus
-            // a new Pod's, which may turn out to be strict, so its connections are held back.
+            // An agent that sees all namespaces knows every running Pod, so an unknown address in the Pod networks
+            // belongs to a new Pod. That Pod may belong to a strict Service. Connections from unknown addresses in the
+            // `held` networks are therefore dropped until their Pod is known.
             strict.held = IpNet::aggregate(&super::pod_networks(view));
         }
         // Destinations inside the cluster are always allowed.

@@ -63,6 +63,8 @@ pub(super) fn tunnelled_peers(
         }
     }
 
+    // Replies in protocols without ports, such as ESP, belong to no block. One peer may get a marker for them added to
+    // its blocks.
     for (vip, peers) in &mut by_vip {
         assign_portless_replies(view, vip, peers);
     }
@@ -72,13 +74,14 @@ pub(super) fn tunnelled_peers(
 /// Chooses the node that gets an egress VIP's replies in protocols without ports, such as ESP: the first of the
 /// `tunnelled` nodes that has Pods of the VIP. The marker [`PORTLESS`] is added to that node's port blocks.
 ///
-/// Such replies are normally copied to all nodes on the link, but a tunnel would get the only copy. So no node is
-/// chosen unless every node with Pods of the VIP is tunnelled.
+/// Such replies are normally copied to all nodes on the link. A tunnelled reply goes to one node only, and the nodes on
+/// the link get no copy. So no node is chosen unless every node with Pods of the VIP is tunnelled.
 fn assign_portless_replies(view: &View, vip: &IpAddr, tunnelled: &mut [(String, Blocks)]) {
     let Some(claims) = &view.egress_ports.claims else { return };
 
     let mut indices_with_pods = Vec::new();
     for (node, claim) in claims {
+        // A node has active port blocks only for the VIPs that its Pods use.
         let has_pods = claim.active.contains_key(vip);
         if !has_pods {
             continue;
@@ -106,8 +109,9 @@ pub(super) fn supports_tunnels(view: &View) -> bool {
 /// Returns `None` if they can.
 ///
 /// A peer that is merely down does not count, because the Pods' source address must not change during an outage.
-pub(super) fn unreachable_reason(view: &View, vips: &Vips, vip: &IpAddr) -> Option<String> {
-    if view.config.vips.get(vip)?.announce == Announce::WireGuard && !vips::is_owned(vips, vip) {
+pub(super) fn unreachable_reason(view: &View, planned_vips: &Vips, vip: &IpAddr) -> Option<String> {
+    let uses_wireguard = view.config.vips.get(vip)?.announce == Announce::WireGuard;
+    if uses_wireguard && !vips::is_owned(planned_vips, vip) {
         return Some(
             "only its owner has the WireGuard tunnel; run the Pods on one node, with policy Local"
                 .to_owned(),
@@ -116,10 +120,11 @@ pub(super) fn unreachable_reason(view: &View, vips: &Vips, vip: &IpAddr) -> Opti
 
     // Replies arrive at the VIP's owner or, with anycast, at any node that takes part in egress. Each of those must be
     // able to pass them on to this node.
-    let owner = vips.get(vip)?.owner;
+    let owner = planned_vips.get(vip)?.owner;
     let is_anycast = vips::is_anycast(view, vip);
     for peer in &view.config.remote_peers {
         let is_owner = owner.as_deref() == Some(&peer.id);
+        // Every node that takes part in egress publishes a claim on source ports, even an empty one.
         let receives_replies = is_owner || (is_anycast && port_claim(view, peer).is_some());
         if receives_replies && let Some(reason) = unreachable_reason_via(view, peer, vip) {
             return Some(reason);

@@ -20,8 +20,8 @@ const MAX_PER_NAMESPACE: usize = 256;
 /// Each entry of a list becomes a rule.
 const MAX_ENTRIES: usize = 256;
 
-/// Adds the egress settings of the `requested` Services to `config`, and records any problem with each Service. The
-/// number of such Services is limited, in all and per namespace, and the oldest ones take precedence.
+/// Adds the egress settings of the `requested` Services to `config`. A Service's problems are added to its conditions
+/// (`troubles`). The number of such Services is limited, in all and per namespace, and the oldest ones take precedence.
 ///
 /// A Service without an address is skipped, unless it has `kube-vip.io/egress-strict`: its Pods' outside connections
 /// must then be dropped.
@@ -39,6 +39,7 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
             continue;
         }
         let mut entry = config::Service::clone(entry);
+        // A Service that exists only for egress lists the discard port as a dummy, which may clash with another's.
         ignore_placeholder_port_conflict(service, &mut entry);
 
         let count_in_namespace = namespace_counts.entry(&name.namespace).or_default();
@@ -226,6 +227,7 @@ fn parse(
         selector: service.selector.clone(),
         vips: choose_source_vips(service, addresses),
         ports: parse_list(service, "egress-destination-ports", PORTS, parse_port)?,
+        // Despite its name, this annotation only selects the VIP's ports that `flush-conntrack` applies to.
         flushed_ports: parse_list(service, "egress-source-ports", PORTS, parse_port)?,
         allowed: parse_list(service, "egress-allowed-networks", NETWORKS, words::network)?,
         denied: parse_list(service, "egress-denied-networks", NETWORKS, words::network)?,
