@@ -36,17 +36,23 @@ pub(super) enum Behaviour {
 struct FailureStreak {
     refused: u64,
     unanswered: u64,
+    /// The SYNs that were retransmitted in the intervals whose handshakes have failed.
     retried: u64,
     incomplete: u64,
     /// All SYNs that were sent again since the first failure, answered or not.
     repeated_syns: u64,
     /// The SYNs of the last second that have neither an answer nor timed out.
     pending_syns: u64,
-    first: Instant,
-    last: Instant,
+    first_failure: Instant,
+    latest_failure: Instant,
 }
 
 impl FailureStreak {
+    /// Starts an empty count of a backend's failed handshakes.
+    ///
+    /// A handshake is `unanswered` if its SYN gets no response, and `incomplete` if the final ACK is missing.
+    /// `pending_syns` may still get a response. `repeated_syns` counts all retransmitted SYNs, and `retried` only those
+    /// of the sampling intervals that have timed out.
     fn new(now: Instant) -> Self {
         Self {
             refused: 0,
@@ -55,8 +61,8 @@ impl FailureStreak {
             incomplete: 0,
             repeated_syns: 0,
             pending_syns: 0,
-            first: now,
-            last: now,
+            first_failure: now,
+            latest_failure: now,
         }
     }
 
@@ -66,7 +72,7 @@ impl FailureStreak {
     fn comes_from_real_clients(self, failures: u64, retries: u64) -> bool {
         const MAX_FAILURES_PER_RETRY: u64 = 4;
 
-        let seconds = 1 + (self.last - self.first).as_secs();
+        let seconds = 1 + (self.latest_failure - self.first_failure).as_secs();
         let is_flood = failures > FLOOD_PER_SECOND * seconds;
         let has_enough_retries = failures <= MAX_FAILURES_PER_RETRY * retries;
         !is_flood && has_enough_retries
@@ -195,14 +201,16 @@ impl Counts {
         let mut behaviours = BTreeMap::new();
 
         for (id, counters) in counters_by_id {
-            let backend = match unchanged_backend(last_reading.as_ref(), id, counters) {
-                Some(backend) if !resolve_all => Some(backend),
+            let cached = unchanged_backend(last_reading.as_ref(), id, counters);
+            let resolved = match cached {
+                Some(_) if !resolve_all => cached,
                 _ => resolve(id),
             };
-            let Some(backend) = backend else { continue };
+            let Some(backend) = resolved else { continue };
             let Some(baseline) = baseline_counters(last_reading.as_ref(), id, backend, counters)
             else {
-                // The id has passed to another backend, whose history starts with the next reading.
+                // The id has passed to another backend, so its counts may be mixed. Leaving it out of `new_reading`
+                // makes the next call treat it as a new id.
                 continue;
             };
 
@@ -319,15 +327,18 @@ impl History {
     /// handshakes.
     fn add_interval(&mut self, old: Handshakes, new: Handshakes, protocol: Protocol, now: Instant) {
         let totals_before = self.totals;
+        // The window of snapshots spans one handshake timeout, so its oldest interval times out in this call. Read it
+        // before `push_snapshot` drops it.
         let timed_out_retries = self.retries_of_oldest_interval();
 
-        let sums = self.push_snapshot(old, new);
-        self.totals.refused = sums.refused;
-        self.totals.withheld = sums.withheld;
+        let running_sums = self.push_snapshot(old, new);
+        self.totals.refused = running_sums.refused;
+        self.totals.withheld = running_sums.withheld;
 
         if protocol == Protocol::Udp {
             // No UDP flow counts as unanswered or incomplete, since many protocols have no reply or no second request.
-            self.totals.accepted = sums.answered;
+            // So UDP has no streak of failures to update or expire.
+            self.totals.accepted = running_sums.answered;
             let new_flows = delta(old.opened, new.opened);
             let new_replies = delta(old.answered, new.answered);
             self.udp_silence.add(new_flows, new_replies, now);
@@ -336,7 +347,7 @@ impl History {
 
         self.update_tcp_totals();
         self.record_failures(totals_before, timed_out_retries, now);
-        self.update_streak_syns(delta(old.retried, new.retried));
+        self.count_pending_and_repeated_syns(delta(old.retried, new.retried));
         if self.totals.accepted > totals_before.accepted {
             self.last_success = self.last_success.max(Some(now));
         }
@@ -362,7 +373,7 @@ impl History {
     }
 
     /// If there is a run of failed handshakes, updates its number of pending SYNs, and adds the `retransmitted` ones.
-    fn update_streak_syns(&mut self, retransmitted: u64) {
+    fn count_pending_and_repeated_syns(&mut self, retransmitted: u64) {
         let Some(streak) = &mut self.streak else { return };
         let [current, ..] = self.snapshots;
 
@@ -376,18 +387,21 @@ impl History {
     ///
     /// The counters identify no single handshake. So timeouts are inferred, by comparing how many handshakes had
     /// reached one step a timeout ago with how many have reached the next step by now.
+    ///
+    /// The steps are `opened` (SYN), `answered` (SYN-ACK) and `completed` (final ACK).
     fn update_tcp_totals(&mut self) {
         let [current, .., one_timeout_ago] = &mut self.snapshots;
         let totals = &mut self.totals;
-        let responses = current.responses();
+        let syn_acks_and_resets = current.responses();
 
         // A SYN-ACK or reset may arrive after its SYN was counted as unanswered, or for a SYN that was never counted.
         // Raise the number of SYNs to match, or each surplus response would cancel out a later unanswered SYN.
-        current.opened = current.opened.max(responses + totals.unanswered);
+        let settled_syns = syn_acks_and_resets + totals.unanswered;
+        current.opened = current.opened.max(settled_syns);
         totals.accepted = current.completed;
 
-        // A SYN from before the timeout should have its response by now, and an answer its final ACK.
-        let unanswered = one_timeout_ago.opened.saturating_sub(responses);
+        // A SYN from before the timeout should have its response by now, and a SYN-ACK its final ACK.
+        let unanswered = one_timeout_ago.opened.saturating_sub(syn_acks_and_resets);
         let incomplete = one_timeout_ago.answered.saturating_sub(current.completed);
 
         // The totals never decrease, even if a handshake proceeds after its timeout.
@@ -411,7 +425,7 @@ impl History {
         streak.unanswered += newly_unanswered;
         streak.retried += retried;
         streak.incomplete += newly_incomplete;
-        streak.last = now;
+        streak.latest_failure = now;
     }
 
     /// Forgets the last success and the last failure once they are older than [`MEMORY`]. Ends the run of failed
@@ -423,7 +437,7 @@ impl History {
 
         let [current, .., one_timeout_ago] = &self.snapshots;
         let has_completed_lately = current.completed > one_timeout_ago.completed;
-        self.streak.take_if(|streak| has_completed_lately || streak.last + MEMORY <= now);
+        self.streak.take_if(|streak| has_completed_lately || streak.latest_failure + MEMORY <= now);
     }
 
     /// Classifies how the backend has treated most new connections in the last two sampling intervals. Returns `None`

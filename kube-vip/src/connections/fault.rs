@@ -267,7 +267,9 @@ fn backend_label(frontend_name: &str, backend: &Backend) -> String {
 /// Returns advice for an operator whose firewall `rule` drops connections to the frontend `name`. The name is empty for
 /// a server of the host itself, which has no source ranges.
 fn firewall_remedy(name: &str, rule: &Rule) -> String {
-    let source_ranges_hint = if name.is_empty() || rule.legacy_tool.is_some() {
+    // For iptables-legacy, only the chain is known, and not which clients its rules admit.
+    let is_legacy_iptables = rule.legacy_tool.is_some();
+    let source_ranges_hint = if name.is_empty() || is_legacy_iptables {
         ""
     } else {
         ", or set source ranges to the clients that it admits"
@@ -286,7 +288,9 @@ fn remedy_for_lost_probe(backend: &Backend) -> String {
 
 /// Returns advice for a backend that accepts connections from its own host, but not from outside clients.
 ///
-/// For a Service, `frontend_name` has the form `namespace/name`.
+/// For a Pod, the advice names three possible causes: a NetworkPolicy, a server that admits only its own subnet, and
+/// replies that leave through a VPN. It also offers a workaround, in which kube-proxy masquerades the clients. For a
+/// Service, `frontend_name` has the form `namespace/name`.
 fn policy_remedy(frontend_name: &str, backend: &Backend) -> String {
     let (namespace, name) = match frontend_name.split_once('/') {
         Some(service) if backend.is_pod => service,

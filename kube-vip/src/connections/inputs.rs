@@ -23,7 +23,7 @@ pub(crate) struct Inputs {
     pub(crate) frontends: Frontends,
     vips: CowMap<IpAddr, Vip>,
     /// The indexes of the devices at which replies are translated: the uplinks and the additional reply devices.
-    pub(super) translating_devices: BTreeSet<u32>,
+    pub(super) reply_translation_devices: BTreeSet<u32>,
     /// The eBPF programs balance, and not the nftables data plane.
     pub(super) uses_ebpf: bool,
     pub(super) has_service_proxy: bool,
@@ -32,7 +32,7 @@ pub(crate) struct Inputs {
     /// The hosts exchange reports.
     pub(super) has_peers: bool,
     pub(super) is_drained: bool,
-    is_plain_host: bool,
+    is_outside_kubernetes: bool,
 }
 
 /// A backend that gets new connections.
@@ -65,7 +65,7 @@ impl Backend {
     }
 
     /// The placeholder for all backends that netfilter balances at the frontend's address.
-    fn proxy(port: Port) -> Self {
+    fn placeholder_at_frontend(port: Port) -> Self {
         Self::new(port.address(), None, Route::Proxy, false)
     }
 }
@@ -74,21 +74,22 @@ impl Inputs {
     /// Copies what probing needs from the agent's current state (`view`) and from its data plane `plan`. `has_peers`
     /// says whether the hosts exchange their probe results.
     pub(crate) fn new(view: &View, plan: &DataPlane, has_peers: bool) -> Self {
+        // On these devices, the egress program restores the VIP as the source of replies.
         let devices = plan.uplinks.values().chain(plan.reply_devices.values());
         Self {
             config: Arc::clone(&view.config),
             ports: view.ports.clone(),
             frontends: plan.frontends.clone(),
             vips: plan.vips.clone(),
-            translating_devices: devices.map(|device| device.index).collect(),
-            // The view has a forwarding status only while the nftables data plane is in use.
+            reply_translation_devices: devices.map(|device| device.index).collect(),
+            // `view.forwards` is the status of the nftables data plane, and is `None` while eBPF is in use.
             uses_ebpf: view.forwards.is_none(),
             has_service_proxy: view.has_service_proxy,
             proxy_ports: view.proxy_ports().clone(),
             delivery: DeliveryPolicy::of(view),
             has_peers,
             is_drained: view.drained,
-            is_plain_host: view.is_plain_host(),
+            is_outside_kubernetes: view.is_plain_host(),
         }
     }
 
@@ -160,6 +161,7 @@ impl Inputs {
     /// With the nftables data plane, a placeholder at the VIP is added, so that the balancing rules get probed too.
     fn planned_backends(&self, port: Port, frontend: &Frontend) -> BTreeMap<SocketAddr, Backend> {
         let is_service = self.ports.contains_key(&port.key());
+        // These include a Service's Pods, whether they are ready or not.
         let all_backends = frontend.served_by();
 
         let mut backends = BTreeMap::new();
@@ -171,9 +173,10 @@ impl Inputs {
             }
         }
 
+        // `host_address` is true for a frontend on one of the host's own addresses.
         let is_on_vip = !frontend.host_address;
         if !self.uses_ebpf && is_on_vip {
-            backends.insert(port.address(), Backend::proxy(port));
+            backends.insert(port.address(), Backend::placeholder_at_frontend(port));
         }
         backends
     }
@@ -211,7 +214,7 @@ impl Inputs {
             backends.insert(address, Backend::new(address, endpoint.node, route, is_pod));
         }
 
-        backends.insert(port.address(), Backend::proxy(port));
+        backends.insert(port.address(), Backend::placeholder_at_frontend(port));
         backends
     }
 
@@ -296,7 +299,7 @@ impl Inputs {
     /// Only hosts outside Kubernetes do that, and only for TCP. No backend may need NAT, which only the VIP's owner can
     /// do.
     fn can_pass_on(&self, port: Port) -> bool {
-        if !self.is_plain_host || port.is_udp() {
+        if !self.is_outside_kubernetes || port.is_udp() {
             return false;
         }
         self.backends(port)
@@ -334,7 +337,7 @@ impl Inputs {
     }
 
     /// Whether the port belongs to a Service with session affinity.
-    pub(super) fn has_sticky_pods(&self, port: Port) -> bool {
+    pub(super) fn has_session_affinity(&self, port: Port) -> bool {
         let frontend = self.frontends.get(&port.key());
         frontend.is_some_and(|frontend| frontend.affinity == Affinity::ClientIp)
             && self.service(port).is_some()

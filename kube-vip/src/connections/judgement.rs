@@ -25,7 +25,7 @@ pub(super) enum Effect {
     None,
     Excluded,
     /// It would be excluded, if half of the backends were not already.
-    OverLimit,
+    ExclusionLimitReached,
     /// Its node uses the service proxy, but the other nodes' proxies do not reach it.
     UnreachableByProxies,
 }
@@ -43,6 +43,7 @@ impl BestResults {
     /// Merges one backend's `evidence` into these flags, which record the checks that at least one backend of the
     /// frontend passes.
     fn add(&mut self, evidence: &Evidence) {
+        // Only `Fails` leaves open whether the backend accepts connections from its own host.
         let listens = !matches!(evidence.verdict, Verdict::Fails(_));
         // With these verdicts, at least one traced test packet has reached the backend.
         let passes_trace = matches!(
@@ -52,8 +53,8 @@ impl BestResults {
                 | Verdict::AllowList(_)
                 | Verdict::NeedsProxy(_)
         );
-        // `AllowList` does not count here. That verdict needs an admitted client, so the backend would look better than
-        // one behind the same firewall that merely has had no such client yet.
+        // `AllowList` does not count. Of two backends behind the same firewall, only the one that has had an admitted
+        // client gets that verdict, and it is no better than the other.
         let admits_all_clients = evidence.verdict == Verdict::Works && !evidence.rejects_clients();
         let serves_clients = evidence.traffic == Some(Traffic::Accepted);
 
@@ -132,7 +133,7 @@ fn exclude_within_limit(fault: &Fault, remaining: &mut Option<usize>) -> Effect 
         return Effect::Excluded;
     }
     if *remaining == 0 {
-        return Effect::OverLimit;
+        return Effect::ExclusionLimitReached;
     }
     *remaining -= 1;
     Effect::Excluded
@@ -142,6 +143,8 @@ fn exclude_within_limit(fault: &Fault, remaining: &mut Option<usize>) -> Effect 
 ///
 /// A probe alone cannot tell a fault from a deliberate restriction, such as a NetworkPolicy. `Fails` is a certain
 /// fault. `Restricted`, `OnLinkOnly` (only clients on the local link get through) and `MayBlockProxy` are uncertain.
+/// `Works` means that test clients get through. `Listens` means that no fault is known, but that the path of clients is
+/// untested.
 ///
 /// `another_does_better` means that another backend passes the test that this one fails. `unreachable_from` is a node
 /// whose service proxy gets no answer from this backend.
@@ -166,7 +169,7 @@ fn revised_verdict(
             Verdict::Fails(fault)
         }
         // A firewall has stopped the probe. That matters only if it stops another node's service proxy too.
-        (Verdict::MayBlockProxy(fault), Some(_)) => Verdict::Fails(fault),
+        (Verdict::MayBlockProxy(fault), Some(_blocked_node)) => Verdict::Fails(fault),
         (Verdict::MayBlockProxy(_), None) => Verdict::Listens,
         // The backend passes its own host's probes, but does not answer another node.
         (Verdict::Listens | Verdict::Works, Some(host)) => {
@@ -230,7 +233,8 @@ impl Judgement {
 
         // The usual remedy blames the Service's `targetPort`. That cannot be the cause if another Pod listens there.
         let is_refusing_pod = *fault == Fault::Refused && self.backend.is_pod;
-        if is_refusing_pod && self.another_does_better {
+        let another_pod_listens = self.another_does_better;
+        if is_refusing_pod && another_pod_listens {
             finding.remedy = String::from(
                 "other Pods listen there: read this one's log, and add a readiness probe",
             );
@@ -249,14 +253,17 @@ impl Judgement {
         )
     }
 
-    /// The fault to report, its severity, and a clause about its consequence that is appended to the fault's message.
-    /// Returns `None` if the verdict is nothing to report.
+    /// Returns the fault to report, its severity, and a clause about its consequence. Returns `None` if the verdict is
+    /// nothing to report.
+    ///
+    /// The clause continues the fault's message, such as "the rule drops connections to port 80 of the Pod".
     fn fault_with_severity(&self) -> Option<(&Fault, Severity, &'static str)> {
         let rejects_clients = self.evidence.rejects_clients();
         // No real client is turned away, and no other backend of the frontend does better.
         let is_harmless = !self.another_does_better && !rejects_clients;
 
         let rated = match &self.evidence.verdict {
+            // The probes have found no fault, or only one that no other node has confirmed.
             Verdict::Listens | Verdict::Works | Verdict::MayBlockProxy(_) => return None,
 
             // An allow list is worth a warning only while it turns clients away.
@@ -265,7 +272,8 @@ impl Judgement {
             }
             Verdict::AllowList(_) => return None,
 
-            // These obstacles may be deliberate, so they are at most a warning.
+            // Obstacles that may be deliberate are at most a warning. `OnLinkOnly` stops only clients behind a router,
+            // and `Policy` is probably a NetworkPolicy. These two are a mere note while they do no harm.
             Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault @ Fault::Policy)
                 if is_harmless =>
             {
@@ -287,7 +295,7 @@ impl Judgement {
             }
 
             Verdict::Fails(fault) => {
-                let (severity, consequence) = self.rate_failure(fault);
+                let (severity, consequence) = self.severity_and_consequence(fault);
                 (fault, severity, consequence)
             }
         };
@@ -296,7 +304,7 @@ impl Judgement {
 
     /// Returns the severity of a `fault` that stops all of the backend's clients, and a clause to append to its
     /// message. It is an error, unless the backend is excluded from new connections.
-    fn rate_failure(&self, fault: &Fault) -> (Severity, &'static str) {
+    fn severity_and_consequence(&self, fault: &Fault) -> (Severity, &'static str) {
         // The Pod's node reports this fault too. Nothing is appended, so that both messages are the same.
         if matches!(fault, Fault::NotForwarding(_)) && self.backend.is_pod {
             return (Severity::Error, "");
@@ -304,7 +312,10 @@ impl Judgement {
 
         match self.effect {
             Effect::Excluded => (Severity::Warning, ", so it gets no new connections"),
-            Effect::OverLimit => (Severity::Error, ", and no more than half are excluded"),
+            // The backend stays in use, because half of the frontend's backends are excluded already.
+            Effect::ExclusionLimitReached => {
+                (Severity::Error, ", and no more than half are excluded")
+            }
             Effect::None | Effect::UnreachableByProxies => (Severity::Error, ""),
         }
     }
@@ -323,6 +334,7 @@ pub(super) fn traffic_finding(
 ) -> Option<Condition> {
     let (amount, message, remedy) = match traffic {
         Traffic::Accepted | Traffic::Refused => return None,
+        // `kube-vip capture` shows the clients' addresses, whose route the operator should check.
         Traffic::Unanswered { amount, .. } => (
             amount,
             format!("recent connections to {backend} of {name} got no answer"),
@@ -337,13 +349,14 @@ pub(super) fn traffic_finding(
         ),
     };
 
-    // Only a Kubernetes Service has a name of the form `namespace/name`, and can fall back on kube-proxy.
+    // Only a Kubernetes Service has a name of the form `namespace/name`, and can fall back on kube-proxy. Its replies
+    // then return through the node that owns the VIP.
     let mut remedy = remedy.to_owned();
     if matches!(traffic, Traffic::Incomplete(_))
-        && let Some((namespace, name)) = name.split_once('/')
+        && let Some((namespace, service_name)) = name.split_once('/')
     {
         remedy += ". Or let kube-proxy reply through the owner: ";
-        remedy += &announce_only_command(namespace, name);
+        remedy += &announce_only_command(namespace, service_name);
     }
 
     let is_error = another_does_better && amount != Amount::Few;

@@ -22,17 +22,17 @@ use crate::status::Condition;
 
 /// Where no exclusion can follow, a refusal must last this long. A Pod may stop at once, and the EndpointSlice
 /// controller take a second to notice.
-const REFUSAL_TIME: Duration = Duration::from_millis(1200);
+const POD_REMOVAL_DELAY: Duration = Duration::from_millis(1200);
 
 /// A backend fails only if all attempts do, because packets get lost.
 const ATTEMPTS: u32 = 3;
 const SPACING: Duration = Duration::from_millis(300);
 const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
-const REPLY_TIMEOUT: Duration = Duration::from_millis(150);
+const SHORT_REPLY_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Linux sends one ICMP error per second, and gives up on a neighbour after three.
-const UDP_TIMEOUT: Duration = Duration::from_millis(3600);
+const LONG_UDP_TIMEOUT: Duration = Duration::from_millis(3600);
 const UDP_SPACING: Duration = Duration::from_millis(1200);
 
 /// As a probe's source address, this lets the kernel pick one of the host's own.
@@ -121,7 +121,7 @@ fn is_unreachable_error(error: &io::Error) -> bool {
 }
 
 async fn accepts_connection(address: SocketAddr) -> bool {
-    matches!(timeout(REPLY_TIMEOUT, half_open(address, HOST_SOURCE)).await, Ok(Ok(())))
+    matches!(timeout(SHORT_REPLY_TIMEOUT, half_open(address, HOST_SOURCE)).await, Ok(Ok(())))
 }
 
 /// Probes a backend on another host from this one, for use when that host's agent cannot be asked. Returns the problem,
@@ -133,11 +133,12 @@ pub(crate) async fn probe_remotely(
     port: Port,
     backend: Backend,
 ) -> Option<Condition> {
+    // No failure is expected, so a UDP probe waits only briefly for an ICMP error.
     let is_suspect = false;
     let fault = probe(inputs, port, backend, is_suspect).await.err()?;
     let finding = fault.describe(inputs.name(port), port, &backend, inputs.host());
-    let is_certain = fault != Fault::Silent || !backend.is_pod;
-    Some(finding.error_if(is_certain))
+    let may_be_network_policy = fault == Fault::Silent && backend.is_pod;
+    Some(finding.error_if(!may_be_network_policy))
 }
 
 /// Completes the `verdict` of a packet trace for a port whose clients pass through the service proxy.
@@ -224,14 +225,14 @@ async fn probe_tcp(address: SocketAddr, source: Option<IpAddr>, is_urgent: bool)
     let Some(error) = first_error else { return Ok(()) };
     if error.kind() == io::ErrorKind::ConnectionRefused {
         // Confirm the refusal later, since a stopping Pod may refuse for a moment before it is removed.
-        sleep_until(start + REFUSAL_TIME).await;
+        sleep_until(start + POD_REMOVAL_DELAY).await;
         return tcp_attempt(address, source, Duration::ZERO).await;
     }
     Err(error)
 }
 
-/// Makes one TCP connection attempt after `delay`. The delay counts towards the timeout, so that staggered attempts all
-/// end at about the same moment.
+/// Makes one TCP connection attempt after `delay`. Its timeout is shortened by the delay, so that staggered attempts
+/// all end at about the same moment.
 async fn tcp_attempt(
     address: SocketAddr,
     source: Option<IpAddr>,
@@ -239,9 +240,10 @@ async fn tcp_attempt(
 ) -> io::Result<()> {
     sleep(delay).await;
 
-    // The timeout runs from the attempt's actual start. With a shared deadline, a pause of this process could fail an
-    // attempt before it has sent anything.
-    let result = timeout(TCP_TIMEOUT.saturating_sub(delay), half_open(address, source)).await;
+    // Each attempt has its own timer. With one deadline for all, a pause of this process could fail an attempt before
+    // it has sent anything.
+    let time_left = TCP_TIMEOUT.saturating_sub(delay);
+    let result = timeout(time_left, half_open(address, source)).await;
     result.unwrap_or_else(|_| Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)))
 }
 
@@ -251,7 +253,7 @@ async fn tcp_attempt(
 /// first. It also waits longer, because Linux limits the rate of ICMP errors.
 async fn probe_udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
     if is_suspect {
-        sleep(REFUSAL_TIME).await;
+        sleep(POD_REMOVAL_DELAY).await;
     }
 
     let socket = UdpSocket::bind(forwarding::unspecified(address.ip())).await?;
@@ -259,7 +261,7 @@ async fn probe_udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
     socket.connect(address).await?;
 
     // Send datagrams until a reply or an ICMP error arrives, or the time is up.
-    let max_wait = if is_suspect { UDP_TIMEOUT } else { REPLY_TIMEOUT };
+    let max_wait = if is_suspect { LONG_UDP_TIMEOUT } else { SHORT_REPLY_TIMEOUT };
     let end = Instant::now() + max_wait;
     while Instant::now() < end {
         socket.send(&[]).await?;

@@ -151,6 +151,7 @@ impl Tracer<'_> {
             |traced| self.test_client_attempts(traced),
             |traced, outcomes| Some(self.judge_test_clients(traced, outcomes)),
         )?;
+        // Rules of iptables-legacy cannot be traced, so check separately whether they drop the packets that vanished.
         for is_ipv4 in [true, false] {
             self.inspect_legacy_rules(&mut traced_backends, is_ipv4)?;
         }
@@ -162,8 +163,8 @@ impl Tracer<'_> {
             |traced, outcomes| traced.allow_list_verdict(outcomes),
         )?;
 
-        // A firewall may admit only what the service proxy has translated. Falling back to the proxy then bypasses no
-        // NetworkPolicy, because filter chains see the same addresses with and without it.
+        // A firewall may admit only what the service proxy has translated. So try the proxy's path too. If that works,
+        // clients can safely be sent there: a NetworkPolicy would see the same addresses on both paths.
         self.trace_round(
             &mut traced_backends,
             |traced| self.proxy_attempts(traced),
@@ -182,14 +183,15 @@ impl Tracer<'_> {
         attempts
     }
 
-    /// Turns the `outcomes` of the test clients' attempts into a verdict. Also records whether they vanished while
-    /// being forwarded, in which case legacy iptables may have dropped them.
+    /// Turns the `outcomes` of the test clients' attempts into a verdict. Also records whether the first client's
+    /// attempt vanished while being forwarded, in which case legacy iptables may have dropped it.
     fn judge_test_clients(&self, traced: &mut TracedBackend<'_>, outcomes: &[Outcome]) -> Verdict {
         // Each test client has made the same number of consecutive attempts, of which the worst one counts.
         let client_outcomes: Vec<_> =
             outcomes.chunks(traced.attempts_per_client()).filter_map(worst_outcome).collect();
 
         let has_any_passed = client_outcomes.iter().any(has_passed);
+        // If no client has passed, the first one decides, as it does for the verdict.
         traced.has_lost_attempt = match client_outcomes.first() {
             Some(Outcome::Lost(destination)) => {
                 !has_any_passed && traced.is_forwarded(*destination)
@@ -199,8 +201,8 @@ impl Tracer<'_> {
 
         match self.verdict(traced, &client_outcomes) {
             Verdict::Fails(fault) => traced.verdict_when_blocked(fault),
-            // Real clients reach this backend through netfilter's NAT, which the attempts have skipped. `Listens` says
-            // nothing about the clients' path.
+            // The test packets have skipped netfilter's NAT, through which real clients reach this backend. So the
+            // result proves nothing, and `Listens` is the verdict for an inconclusive trace.
             _ if traced.backend.route == Route::Translated => Verdict::Listens,
             verdict => verdict,
         }
@@ -429,8 +431,8 @@ impl Tracer<'_> {
         vec![attempt; count.min(MAX_PROXY_ATTEMPTS)]
     }
 
-    /// Judges a backend by the outcomes of its test clients, one for each. If none has passed, the first outcome
-    /// decides.
+    /// Judges a backend by `outcomes`, which has one entry for each test client. If no client has passed, the first
+    /// outcome decides.
     ///
     /// `Fails` is a certain fault, `Restricted` an obstacle that may be deliberate, and `Listens` means that the trace
     /// is inconclusive.
@@ -443,7 +445,7 @@ impl Tracer<'_> {
             };
         }
 
-        // With this route, the backend is only a placeholder for a proxy's rules at the frontend's own address.
+        // `Route::Proxy` marks no real backend, but the frontend's own address, at which netfilter rules pick one.
         let is_proxy = traced.backend.route == Route::Proxy;
         match outcomes.first() {
             Some(Outcome::Dropped { table, chain, rule, is_reply }) => {
@@ -456,7 +458,8 @@ impl Tracer<'_> {
                 if is_service { Verdict::Fails(Fault::NoProxy) } else { Verdict::Listens }
             }
             Some(Outcome::Lost(destination)) => self.lost_verdict(traced, *destination),
-            // No netfilter rule has dropped the attempt, yet the backend has not accepted it.
+            // No netfilter rule has dropped the attempt, yet the backend has not accepted it. `Queued` means that a
+            // rule has handed it to user space (NFQUEUE).
             Some(Outcome::Queued | Outcome::Unanswered | Outcome::Reset(_)) if !is_proxy => {
                 Verdict::Restricted(Fault::Policy)
             }
@@ -466,7 +469,8 @@ impl Tracer<'_> {
 
     /// The verdict for test `packets` that `chain` has dropped, by its rule with `handle` or else by its policy.
     ///
-    /// `Fails` is a certain fault, `Restricted` an obstacle that may be deliberate, and `Listens` is inconclusive.
+    /// `Fails` is a certain fault, `Restricted` an obstacle that may be deliberate, and `Listens` (the backend is only
+    /// known to listen) means that the trace is inconclusive.
     fn dropped_verdict(
         &self,
         traced: &TracedBackend<'_>,
@@ -477,6 +481,7 @@ impl Tracer<'_> {
     ) -> Verdict {
         // A chain of a network plugin or a service proxy presumably drops packets for a NetworkPolicy.
         if is_managed(&table.name, chain) {
+            // Packets to the frontend's own address go to a random Pod, so the drop cannot be blamed on one backend.
             let is_proxy = traced.backend.route == Route::Proxy;
             return if is_proxy { Verdict::Listens } else { Verdict::Restricted(Fault::Policy) };
         }
@@ -498,11 +503,11 @@ impl Tracer<'_> {
             return Verdict::Fails(fault);
         }
 
-        // An attempt can vanish without any fault: IPVS takes the proxy's packets out of the netfilter chains, and
-        // without eBPF the attempt arrives on `lo`, where `rp_filter` may drop it.
+        // A test packet can vanish without any fault. kube-proxy in IPVS mode takes packets out of the netfilter
+        // chains. Without eBPF, the packet arrives on `lo`, where `rp_filter` may drop it.
         let is_inconclusive = traced.backend.route == Route::Proxy || !self.inputs.uses_ebpf;
         if is_inconclusive {
-            // This verdict says nothing about the clients' path.
+            // The backend is only known to listen. Whether clients reach it stays open.
             Verdict::Listens
         } else if self.may_have_network_policy(traced) {
             // The drop may be deliberate.
@@ -529,20 +534,20 @@ impl Tracer<'_> {
         handle: Option<u64>,
     ) -> bool {
         let may_have_network_policy = self.may_have_network_policy(traced);
-        // With source ranges, the test clients are taken from those, so an allow list should have admitted them.
-        let may_have_allow_list = self.source_ranges(traced.port).is_none();
+        // Without source ranges, the test clients are made up, so an allow list may stop just them.
+        let has_arbitrary_test_clients = self.source_ranges(traced.port).is_none();
         let Ok(filter) = Filter::open() else { return true };
 
         let mut may_admit = false;
         let listing = filter.rules(table, |rule: ListedRule<'_>| {
             // A rule of the host's own firewall may admit other source addresses than those of the test clients.
-            let is_allow_list = may_have_allow_list
+            let is_allow_list = has_arbitrary_test_clients
                 && !is_managed(&table.name, rule.chain)
                 && self.selects_clients(traced, &selector_of(table, &rule));
             // A network plugin that kube-vip does not know may implement a NetworkPolicy with this rule.
             let is_policy =
                 may_have_network_policy && Some(rule.handle) == handle && rule.is_conditional();
-            // Without eBPF, the attempts arrive on `lo`, and miss a rule that matches the uplink by name.
+            // Without eBPF, the test packets arrive on `lo`, and miss a rule that mentions (`names`) the uplink's name.
             let matches_only_uplink =
                 !self.inputs.uses_ebpf && traced.uplink.is_some_and(|(name, _)| rule.names(name));
             may_admit |= is_allow_list || is_policy || matches_only_uplink;
@@ -556,11 +561,13 @@ impl Tracer<'_> {
             return false;
         }
 
+        // With `externalTrafficPolicy: Local`, a Pod sees its clients' own addresses. A rule that accepts some sources
+        // for the Pod then selects clients, even if it names no port.
         if self.accepts_clients_of_local_pod(traced.port, rule) {
             return true;
         }
 
-        // Any other rule must name a port that the packets have: the backend's, or the frontend's if netfilter
+        // Otherwise the rule must name a port that the packets have: the backend's, or the frontend's if netfilter
         // translates them.
         let names_port = |port: u16| rule.ports().any(|range| range.contains(&port));
         let backend_port = traced.backend.address.port();
@@ -588,6 +595,7 @@ impl Tracer<'_> {
     ///
     /// `outcomes` has one outcome for each test client. That of the test client behind a router decides.
     fn remote_fault(&self, traced: &TracedBackend<'_>, outcomes: &[Outcome]) -> Option<Fault> {
+        // With source ranges, the test clients come from those, and none need stand for a client behind a router.
         if traced.backend.route != Route::Local || self.source_ranges(traced.port).is_some() {
             return None;
         }
@@ -599,14 +607,18 @@ impl Tracer<'_> {
 
         match outcome {
             // The reply leaves through a device where nothing restores the VIP as its source.
-            Outcome::Answered(_, device) if !self.inputs.translating_devices.contains(device) => {
+            Outcome::Answered(_, device)
+                if !self.inputs.reply_translation_devices.contains(device) =>
+            {
                 let (name, _) = self.links.iter().find(|(_, link)| link.index == *device)?;
                 Some(Fault::Untranslated(name.clone()))
             }
             // A chain of the host's firewall has dropped it, and not one of a network plugin or a service proxy.
+            // `Packets::Routed` limits the fault to clients behind a router.
             Outcome::Dropped { table, chain, rule, .. } if !is_managed(&table.name, chain) => {
                 Some(Fault::Firewall(Rule::new(table, chain, *rule, Packets::Routed)))
             }
+            // The Pod has answered another test client, so a NetworkPolicy presumably stops this one.
             Outcome::Unanswered if traced.backend.is_pod => Some(Fault::Policy),
             // A strict `rp_filter`, which exists only for IPv4, drops packets outside netfilter.
             Outcome::Lost(_) if client.is_ipv4() => {

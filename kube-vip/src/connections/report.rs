@@ -81,7 +81,9 @@ impl From<Verdict> for Evidence {
 impl Evidence {
     /// The evidence for a UDP backend that answers its own host, but none of its clients.
     ///
-    /// `trace_verdict` is the result of tracing a test packet. If that names no cause, a policy is assumed.
+    /// `trace_verdict` is the result of tracing a test packet. It must not be a definite failure, which would need no
+    /// further evidence. If it is `Restricted`, its cause is kept. Otherwise a NetworkPolicy or a similar filter is
+    /// assumed.
     pub(super) fn ignored_clients(trace_verdict: Verdict) -> Self {
         let fault = match trace_verdict {
             Verdict::Restricted(fault) => fault,

@@ -9,8 +9,9 @@ use super::counts::{Behaviour, MEMORY};
 use super::report::{Evidence, Target, Traffic};
 use super::{Backend, Fault, Inputs, Port, Route, Verdict};
 
-/// The first pause between probes of a listener that fails or is suspected to.
-const LISTENER_INTERVAL: Duration = Duration::from_secs(1);
+/// The first pause between probes of a listener that fails or is suspected to. It is also the greatest age of a trace
+/// that is reused when a backend begins to fail.
+const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause between probes for withheld refusals, which clients can cause at any rate.
 const URGENT_INTERVAL: Duration = Duration::from_millis(200);
@@ -43,13 +44,13 @@ const MAX_BACKENDS_PER_PORT: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
     /// Its handshake counters look suspicious.
-    Counts(Behaviour),
+    ClientsFail(Behaviour),
     /// Another backend of its frontend fails. It is probed once, in the same way.
-    Alarm { needs_trace: bool },
+    SiblingFails { needs_trace: bool },
     /// A node's forwarding is in question. It is probed once.
-    Forwarding,
+    ForwardingCheck,
     /// `doctor` wants a result that is newer than this.
-    Request(Instant),
+    Doctor(Instant),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -131,15 +132,15 @@ pub(super) struct Entry {
     alarm_ends: Instant,
     has_refused: bool,
     /// A refusal was withheld since the last probe of its listener began.
-    has_withheld_refusal: bool,
+    has_dropped_reset: bool,
     /// It has answered clients since it was last suspected, so earlier results say nothing.
-    has_answered: bool,
+    was_answering_clients: bool,
     /// Connects to the backend from this host.
-    listener: Probe<Result<(), Fault>>,
+    connect_probe: Probe<Result<(), Fault>>,
     /// Follows a test packet through this host's netfilter rules.
     trace: Probe<Evidence>,
     /// The last trace has met a firewall, and the next one decides.
-    awaits_confirmation: bool,
+    awaits_second_trace: bool,
     /// What the traces have assumed; `None` before the first.
     delivery: Option<Delivery>,
     traffic: Option<Traffic>,
@@ -153,18 +154,22 @@ struct Delivery {
 }
 
 impl Entry {
+    /// Creates the schedule entry of a backend that has not been probed yet.
     fn new(backend: Backend, now: Instant) -> Self {
         Self {
             backend,
+            // `record_reason` extends this, by a time that depends on why the backend is probed.
             expires: now,
             affects_clients: false,
+            // Until then, the backend can count as failing clients merely because another backend's clients fail.
             alarm_ends: now + ALARM_LIFETIME,
             has_refused: false,
-            has_withheld_refusal: false,
-            has_answered: true,
-            listener: Probe::new(now),
+            has_dropped_reset: false,
+            // The first failure of clients then counts as new, and is probed at once.
+            was_answering_clients: true,
+            connect_probe: Probe::new(now),
             trace: Probe::new(now),
-            awaits_confirmation: false,
+            awaits_second_trace: false,
             delivery: None,
             traffic: None,
         }
@@ -175,17 +180,18 @@ impl Entry {
     fn refresh_listener_probe(&mut self, port: Port, reason: Reason, now: Instant) {
         let max_age = match reason {
             // A UDP server need not reply, and an empty datagram would only disturb it.
-            Reason::Counts(Behaviour::Ignores) if port.is_udp() => return,
-            // A client is about to retry a refused connection, so the result is needed quickly.
-            Reason::Counts(Behaviour::RefusalWithheld) => URGENT_INTERVAL,
+            Reason::ClientsFail(Behaviour::Ignores) if port.is_udp() => return,
+            // The eBPF programs have dropped the backend's reset. The client is about to retry, so the result is needed
+            // quickly.
+            Reason::ClientsFail(Behaviour::RefusalWithheld) => URGENT_INTERVAL,
             // The backend has answered clients until just now, so an earlier result says nothing.
-            Reason::Counts(_) if self.has_answered => Duration::ZERO,
-            Reason::Counts(_) => LISTENER_INTERVAL,
-            // A result of any age will do.
-            Reason::Alarm { .. } | Reason::Forwarding => Duration::MAX,
-            Reason::Request(request_time) => now - request_time,
+            Reason::ClientsFail(_) if self.was_answering_clients => Duration::ZERO,
+            Reason::ClientsFail(_) => SHORT_INTERVAL,
+            // The backend itself is not suspected, so one result of any age will do.
+            Reason::SiblingFails { .. } | Reason::ForwardingCheck => Duration::MAX,
+            Reason::Doctor(request_time) => now - request_time,
         };
-        self.listener.schedule_if_older_than(max_age, now);
+        self.connect_probe.schedule_if_older_than(max_age, now);
     }
 
     /// Schedules the trace of a test packet through this host's netfilter rules, if `reason` calls for one and the last
@@ -193,21 +199,22 @@ impl Entry {
     fn refresh_trace(&mut self, port: Port, reason: Reason, now: Instant) {
         match reason {
             // Missing replies are normal for UDP, so they are no reason to hurry.
-            Reason::Counts(Behaviour::Ignores) if port.is_udp() => {
+            Reason::ClientsFail(Behaviour::Ignores) if port.is_udp() => {
                 self.trace.schedule_after_backoff(TRACE_INTERVAL, now);
             }
-            // For these, it is enough to know whether the backend listens.
-            Reason::Counts(Behaviour::RefusalWithheld) | Reason::Alarm { needs_trace: false } => {}
-            // The backend has only just begun to fail.
-            Reason::Counts(_) if self.has_answered => {
+            // The backend has refused a client, or another backend fails to listen. Connecting is enough to test that.
+            Reason::ClientsFail(Behaviour::RefusalWithheld)
+            | Reason::SiblingFails { needs_trace: false } => {}
+            // The backend has only just begun to fail, so only a very recent trace still counts.
+            Reason::ClientsFail(_) if self.was_answering_clients => {
                 // Reset the backoff: this trace may meet a firewall in mid-reload, and then needs a prompt repeat.
                 self.trace.backoff_start = now;
-                self.trace.schedule_if_older_than(LISTENER_INTERVAL, now);
+                self.trace.schedule_if_older_than(SHORT_INTERVAL, now);
             }
-            Reason::Counts(_) => self.trace.schedule_after_backoff(TRACE_INTERVAL, now),
-            Reason::Alarm { needs_trace: true } => self.trace.schedule_if_no_result(now),
-            Reason::Forwarding => self.trace.schedule_if_older_than(MAX_INTERVAL, now),
-            Reason::Request(request_time) => {
+            Reason::ClientsFail(_) => self.trace.schedule_after_backoff(TRACE_INTERVAL, now),
+            Reason::SiblingFails { needs_trace: true } => self.trace.schedule_if_no_result(now),
+            Reason::ForwardingCheck => self.trace.schedule_if_older_than(MAX_INTERVAL, now),
+            Reason::Doctor(request_time) => {
                 self.trace.schedule_if_older_than(now - request_time, now);
             }
         }
@@ -216,45 +223,49 @@ impl Entry {
     /// Records why the backend is being probed. This keeps its entry in the schedule for longer, and notes whether real
     /// clients are affected.
     ///
-    /// A failed probe can get the backend excluded only while they are. That state is called an alarm.
+    /// A failed probe can get the backend excluded only while `affects_clients` is set.
     fn record_reason(&mut self, reason: Reason, now: Instant) {
-        let is_suspect = matches!(reason, Reason::Counts(_));
+        let is_suspect = matches!(reason, Reason::ClientsFail(_));
         let lifetime = if is_suspect { SUSPICION_LIFETIME } else { RESULT_LIFETIME };
         self.expires = self.expires.max(now + lifetime);
 
         match reason {
-            Reason::Counts(behaviour) => self.record_failing_clients(behaviour, now),
+            Reason::ClientsFail(behaviour) => self.record_failing_clients(behaviour, now),
             // The clients of another backend of the frontend fail. That counts for this backend only until
-            // `alarm_ends`, because two hosts would otherwise renew each other's alarms for ever.
-            Reason::Alarm { .. } => self.affects_clients |= now < self.alarm_ends,
-            Reason::Forwarding | Reason::Request(_) => {}
+            // `alarm_ends`. Otherwise two hosts with failing probes would keep each other's flag set for ever, even
+            // without any clients.
+            Reason::SiblingFails { .. } => self.affects_clients |= now < self.alarm_ends,
+            Reason::ForwardingCheck | Reason::Doctor(_) => {}
         }
     }
 
     /// Records that the handshake counters show the backend's own clients failing, in the way that `behaviour` says.
     fn record_failing_clients(&mut self, behaviour: Behaviour, now: Instant) {
+        // Extend the time for which a failed probe counts as affecting clients.
         self.alarm_ends = now + ALARM_LIFETIME;
         self.affects_clients = true;
         self.has_refused |= behaviour == Behaviour::Refuses;
 
-        // A single refusal calls for a prompt probe, but does not show that the backend has stopped answering.
+        // `Refuses` means that most clients were refused. `RefusalWithheld` may be a single refusal, whose reset the
+        // eBPF programs have dropped. That calls for a prompt probe, but does not show that the backend has stopped
+        // answering.
         if behaviour == Behaviour::RefusalWithheld {
-            self.has_withheld_refusal = true;
+            self.has_dropped_reset = true;
         } else {
-            self.has_answered = false;
+            self.was_answering_clients = false;
         }
     }
 
     /// Combines what is known about the backend: the listener probe, which connects to it from this host, the trace of
     /// a test packet through netfilter, and how real clients have fared. Returns `None` if it is too early to tell.
     fn evidence(&self) -> Option<Evidence> {
-        let probed = match (&self.listener.result, &self.trace.result) {
+        let probed = match (&self.connect_probe.result, &self.trace.result) {
             (Some(Err(fault)), _) => self.explain_listener_fault(fault),
             (Some(Ok(())), Some(trace)) => trace.clone(),
             (Some(Ok(())), None) => Verdict::Listens.into(),
             (None, Some(trace)) => {
                 // A trace without a failure is not final while the listener probe may still find one.
-                let awaits_listener = self.listener.phase != Phase::Idle;
+                let awaits_listener = self.connect_probe.phase != Phase::Idle;
                 if awaits_listener && trace.verdict.failure().is_none() {
                     return None;
                 }
@@ -298,7 +309,7 @@ impl Entry {
 
     /// Schedules a second trace to confirm the last one, and keeps the entry until its result is in.
     fn schedule_confirmation(&mut self, now: Instant) {
-        self.awaits_confirmation = true;
+        self.awaits_second_trace = true;
         self.trace.phase = Phase::Due(now + CONFIRMATION_DELAY);
         self.expires = self.expires.max(now + CONFIRMATION_DELAY + RESULT_LIFETIME);
     }
@@ -325,25 +336,26 @@ impl Entry {
     }
 
     pub(super) fn is_pending(&self) -> bool {
-        self.listener.phase != Phase::Idle || self.may_trace() && self.trace.phase != Phase::Idle
+        self.connect_probe.phase != Phase::Idle
+            || self.may_trace() && self.trace.phase != Phase::Idle
     }
 
     /// Schedules the probe that the backend has failed again, once its backoff has passed. That is the listener probe,
     /// which connects from this host, or else the packet trace.
     fn repeat_failed_probe(&mut self, port: Port, now: Instant) {
-        match self.listener.result {
+        match self.connect_probe.result {
             Some(Err(Fault::Refused)) if !port.is_udp() => {
-                self.listener.schedule_after_backoff(REFUSED_INTERVAL, now);
+                self.connect_probe.schedule_after_backoff(REFUSED_INTERVAL, now);
             }
-            Some(Err(_)) => self.listener.schedule_after_backoff(LISTENER_INTERVAL, now),
+            Some(Err(_)) => self.connect_probe.schedule_after_backoff(SHORT_INTERVAL, now),
             _ => self.trace.schedule_after_backoff(TRACE_INTERVAL, now),
         }
     }
 
     /// When the probe that has failed last ran.
     fn failure_time(&self) -> Instant {
-        match self.listener.result {
-            Some(Err(_)) => self.listener.last_run,
+        match self.connect_probe.result {
+            Some(Err(_)) => self.connect_probe.last_run,
             _ => self.trace.last_run,
         }
     }
@@ -351,19 +363,21 @@ impl Entry {
     /// Whether tracing a client's packet through this host can add anything to the listener probe, which only connects
     /// from the host itself. It cannot while that probe is pending.
     fn may_trace(&self) -> bool {
-        if self.listener.phase != Phase::Idle {
+        if self.connect_probe.phase != Phase::Idle {
             return false;
         }
 
-        let listens = !matches!(self.listener.result, Some(Err(_)));
+        let listens = !matches!(self.connect_probe.result, Some(Err(_)));
         match self.backend.route {
             // A Pod's failed listener probe is conclusive. For another backend, the trace may name a firewall rule as
             // the cause.
             Route::Local => listens || !self.backend.is_pod,
-            // Here the trace only looks for a firewall between the service proxy and a working Pod.
+            // The backend is on this host, behind the DNAT rules of netfilter. The trace only looks for a firewall
+            // between those rules and a working Pod.
             Route::Translated => listens && self.backend.is_pod,
+            // This stands for the balancing rules themselves. They have no socket, so only a trace can test them.
             Route::Proxy => true,
-            // The backend is on another host, where a trace cannot follow.
+            // The backend is on another host, without or with an agent, where a trace cannot follow.
             Route::Nat | Route::Peer => false,
         }
     }
@@ -388,7 +402,7 @@ impl Schedule {
     pub(super) fn refusing(&self) -> impl Iterator<Item = Target> {
         let refusing = self.entries.iter().filter(|(_, entry)| {
             let refuses_clients = entry.traffic == Some(Traffic::Refused);
-            let refuses_probe = entry.listener.result == Some(Err(Fault::Refused));
+            let refuses_probe = entry.connect_probe.result == Some(Err(Fault::Refused));
             refuses_clients || (entry.is_alarm() && refuses_probe)
         });
         refusing.map(|(target, _)| *target)
@@ -396,7 +410,7 @@ impl Schedule {
 
     /// Adds a backend to the probe schedule if there is room, and schedules the probes that `reason` calls for.
     ///
-    /// Returns `true` if there is nothing to wait for, because their results are known or none will come.
+    /// Returns whether the caller can stop waiting: the results are known, or the schedule is full and none will come.
     pub(super) fn request_probes(
         &mut self,
         port: Port,
@@ -411,17 +425,18 @@ impl Schedule {
         let entry =
             self.entries.entry((port, backend.address)).or_insert_with(|| Entry::new(backend, now));
 
-        // The placeholder for a proxy's rules has no socket to connect to.
+        // `Route::Proxy` stands for netfilter's balancing rules, which have no socket to connect to.
         if backend.route != Route::Proxy {
             entry.refresh_listener_probe(port, reason, now);
         }
         entry.refresh_trace(port, reason, now);
         entry.record_reason(reason, now);
 
+        // An alarm means that both the probe and real clients fail.
         let is_known_to_fail = entry.is_alarm();
         match reason {
             // `doctor` accepts only a failure that was seen after its request.
-            Reason::Request(request_time) if is_known_to_fail => {
+            Reason::Doctor(request_time) if is_known_to_fail => {
                 entry.failure_time() >= request_time
             }
             _ => is_known_to_fail || !entry.is_pending(),
@@ -433,18 +448,22 @@ impl Schedule {
         self.entries.len() >= MAX_BACKENDS || of_port.count() >= MAX_BACKENDS_PER_PORT
     }
 
-    /// Withdraws the failed probe results of each backend that `answers` real clients, which is better evidence than a
-    /// probe.
-    pub(super) fn clear_failures(&mut self, answers: impl Fn(Target) -> bool, now: Instant) {
+    /// Withdraws the failed probe results of the backends that answer real clients, since that is better evidence than
+    /// a probe.
+    pub(super) fn clear_failures(
+        &mut self,
+        answers_clients: impl Fn(Target) -> bool,
+        now: Instant,
+    ) {
         for (target, entry) in &mut self.entries {
-            if !answers(*target) {
+            if !answers_clients(*target) {
                 continue;
             }
 
             entry.has_refused = false;
-            entry.has_answered = true;
+            entry.was_answering_clients = true;
             // Count it as a successful connection from this host, and discard a packet trace that contradicts it.
-            entry.listener.finish(Ok(()), now);
+            entry.connect_probe.finish(Ok(()), now);
             entry.trace.result.take_if(|evidence| {
                 evidence.rejects_clients() || matches!(evidence.verdict, Verdict::Fails(_))
             });
@@ -506,7 +525,7 @@ impl Schedule {
     /// refused clients retransmit.
     pub(super) fn reset_backoff(&mut self, port: Port, now: Instant) {
         for (_, entry) in self.entries.iter_mut().filter(|((other, _), _)| *other == port) {
-            entry.listener.backoff_start = now;
+            entry.connect_probe.backoff_start = now;
         }
     }
 
@@ -514,7 +533,7 @@ impl Schedule {
     ///
     /// An entry stays only if this host still probes the same backend, and the entry is unexpired or still fails
     /// clients.
-    pub(super) fn retry_and_prune(&mut self, inputs: &Inputs, now: Instant) {
+    pub(super) fn prune_entries_and_retry_probes(&mut self, inputs: &Inputs, now: Instant) {
         let ports: BTreeSet<Port> = self.entries().map(|(port, _)| port).collect();
         self.forget_outdated_traces(inputs, &ports, now);
 
@@ -535,9 +554,10 @@ impl Schedule {
     /// Schedules the probes that need repeating, once their pause is over.
     fn repeat_probes(&mut self, now: Instant) {
         for ((port, _), entry) in &mut self.entries {
-            // The backend has refused a client that is about to retry.
-            if entry.has_withheld_refusal {
-                entry.listener.schedule_if_older_than(URGENT_INTERVAL, now);
+            // The backend has refused a client, and the eBPF programs have dropped the reset so that the client
+            // retries.
+            if entry.has_dropped_reset {
+                entry.connect_probe.schedule_if_older_than(URGENT_INTERVAL, now);
             }
             // Both the backend's probe and real clients fail.
             if entry.is_alarm() {
@@ -561,25 +581,25 @@ impl Schedule {
             let previous = entry.delivery.replace(current);
             if previous.is_some_and(|previous| previous != current) {
                 entry.trace = Probe::new(now);
-                entry.awaits_confirmation = false;
+                entry.awaits_second_trace = false;
             }
         }
     }
 
-    /// Marks up to `limit` due listener probes, which connect to a backend, as running, and returns them for the caller
-    /// to run.
+    /// Returns up to `limit` due probes that connect to a backend, and marks them as running. The caller runs them.
     ///
     /// Each comes with whether it is expected to fail, because the backend has refused clients or failed the last
     /// probe.
-    pub(super) fn start_listeners(&mut self, limit: usize) -> Vec<(Port, Backend, bool)> {
-        let due = self.next_due(limit, |entry| entry.listener.queue_position());
+    pub(super) fn take_due_connect_probes(&mut self, limit: usize) -> Vec<(Port, Backend, bool)> {
+        let due = self.next_due(limit, |entry| entry.connect_probe.queue_position());
 
         let mut started = Vec::new();
         for (port, entry) in due {
-            entry.listener.phase = Phase::Running;
-            entry.has_withheld_refusal = false;
+            entry.connect_probe.phase = Phase::Running;
+            // This run covers the refusals so far, so they call for no further probe.
+            entry.has_dropped_reset = false;
             let has_refused = std::mem::take(&mut entry.has_refused);
-            let has_failed = matches!(entry.listener.result, Some(Err(_)));
+            let has_failed = matches!(entry.connect_probe.result, Some(Err(_)));
             let is_expected_to_fail = has_refused || has_failed;
             started.push((port, entry.backend, is_expected_to_fail));
         }
@@ -629,12 +649,14 @@ impl Schedule {
         result: Result<(), Fault>,
         now: Instant,
     ) -> bool {
-        let entry =
-            self.entries.get_mut(&target).filter(|entry| entry.listener.phase == Phase::Running);
+        let entry = self
+            .entries
+            .get_mut(&target)
+            .filter(|entry| entry.connect_probe.phase == Phase::Running);
         let Some(entry) = entry else { return false };
 
-        let has_recovered = result.is_ok() && matches!(entry.listener.result, Some(Err(_)));
-        entry.listener.finish(result, now);
+        let has_recovered = result.is_ok() && matches!(entry.connect_probe.result, Some(Err(_)));
+        entry.connect_probe.finish(result, now);
         if has_recovered {
             // The last packet trace is outdated too.
             entry.trace = Probe::new(now);
@@ -655,7 +677,7 @@ impl Schedule {
             return false;
         }
 
-        let is_second_trace = std::mem::take(&mut entry.awaits_confirmation);
+        let is_second_trace = std::mem::take(&mut entry.awaits_second_trace);
         if !is_second_trace && entry.needs_confirmation(&evidence.verdict) {
             entry.schedule_confirmation(now);
             return false;
@@ -677,8 +699,9 @@ impl Schedule {
 
     /// The evidence about all backends, in round-robin order, so that a truncated report still covers each frontend.
     ///
-    /// A frontend's failing and working backends take turns separately, because the peers need both for a comparison.
-    pub(super) fn verdicts(&self) -> Vec<(Target, Evidence)> {
+    /// A frontend's failing and working backends take turns separately, so that the report has both kinds. Peers
+    /// exclude a failing backend only if they know of one that works.
+    pub(super) fn evidence_for_report(&self) -> Vec<(Target, Evidence)> {
         let mut group_sizes = BTreeMap::<(Port, bool), usize>::new();
         let mut by_round = BTreeMap::new();
         for (&(port, backend), entry) in &self.entries {

@@ -117,17 +117,17 @@ fn a_failing_backend_is_probed_until_it_answers_a_probe_or_a_client() {
     let mut schedule = Schedule::default();
     let mut now = Instant::now();
     let backend = inputs.backends(port())[&address(0)];
-    schedule.request_probes(port(), backend, Reason::Counts(Behaviour::Refuses), now);
-    assert!(schedule.verdicts().is_empty());
+    schedule.request_probes(port(), backend, Reason::ClientsFail(Behaviour::Refuses), now);
+    assert!(schedule.evidence_for_report().is_empty());
     for _ in 0..100 {
-        assert_eq!(schedule.start_listeners(8).len(), 1);
+        assert_eq!(schedule.take_due_connect_probes(8).len(), 1);
         schedule.finish_listener((port(), address(0)), Err(Fault::Refused), now);
         now += Duration::from_secs(61);
-        schedule.retry_and_prune(&inputs, now);
+        schedule.prune_entries_and_retry_probes(&inputs, now);
     }
     schedule.clear_failures(|_| true, now);
-    schedule.retry_and_prune(&inputs, now);
-    assert!(schedule.verdicts().is_empty());
+    schedule.prune_entries_and_retry_probes(&inputs, now);
+    assert!(schedule.evidence_for_report().is_empty());
 }
 
 /// A backend that refuses one client, and every probe.
@@ -146,7 +146,7 @@ impl ClosedPort {
             now: Instant::now(),
             is_excluded,
         };
-        closed.request(Reason::Counts(Behaviour::Refuses));
+        closed.request(Reason::ClientsFail(Behaviour::Refuses));
         closed
     }
 
@@ -159,8 +159,8 @@ impl ClosedPort {
         let mut probes = 0;
         for _ in 0..4 * seconds {
             self.schedule.end_alarms(|_| self.is_excluded, self.now);
-            self.schedule.retry_and_prune(&self.inputs, self.now);
-            probes += self.schedule.start_listeners(8).len();
+            self.schedule.prune_entries_and_retry_probes(&self.inputs, self.now);
+            probes += self.schedule.take_due_connect_probes(8).len();
             self.schedule.finish_listener((port(), address(0)), Err(Fault::Refused), self.now);
             self.now += Duration::from_millis(250);
         }
@@ -178,11 +178,11 @@ fn the_probes_of_a_closed_port_slow_down_and_end() {
     // A peer's alarm, which lasts a little longer, does not renew this one.
     closed.probes_in(530);
     for _ in 0..20 {
-        closed.request(Reason::Alarm { needs_trace: false });
+        closed.request(Reason::SiblingFails { needs_trace: false });
         closed.probes_in(1);
     }
     assert_eq!(closed.probes_in(120), 0);
-    assert!(closed.schedule.verdicts().is_empty());
+    assert!(closed.schedule.evidence_for_report().is_empty());
 }
 
 #[test]
@@ -316,9 +316,14 @@ fn a_flood_of_withheld_refusals_causes_five_probes_a_second() {
 
     let mut probes = 0;
     for _ in 0..1000 {
-        schedule.request_probes(port(), backend, Reason::Counts(Behaviour::RefusalWithheld), now);
-        schedule.retry_and_prune(&inputs, now);
-        probes += schedule.start_listeners(8).len();
+        schedule.request_probes(
+            port(),
+            backend,
+            Reason::ClientsFail(Behaviour::RefusalWithheld),
+            now,
+        );
+        schedule.prune_entries_and_retry_probes(&inputs, now);
+        probes += schedule.take_due_connect_probes(8).len();
         schedule.finish_listener((port(), address(0)), Ok(()), now);
         now += Duration::from_millis(1);
     }
@@ -338,7 +343,7 @@ fn a_refusing_frontend_is_released_when_outlier_detection_is_turned_off() {
     Arc::make_mut(&mut inputs.config).outlier_detection = false;
     let released = Verdicts::merge(&inputs, HOSTS.into_iter().zip(&reports));
     assert_ne!(released, refusing);
-    assert_eq!(released.clone().keep_refusing_frontends(&inputs, &refusing), released);
+    assert_eq!(released.clone().carry_over_all_refusing_marks(&inputs, &refusing), released);
 }
 
 /// The verdicts that a host reports after each of these traces of a Pod whose clients fail.
@@ -351,8 +356,8 @@ fn reported_after(traces: &[Verdict]) -> Vec<Verdict> {
 
     let mut reported = Vec::new();
     for verdict in traces {
-        schedule.request_probes(port(), pod, Reason::Counts(Behaviour::Ignores), now);
-        schedule.start_listeners(1);
+        schedule.request_probes(port(), pod, Reason::ClientsFail(Behaviour::Ignores), now);
+        schedule.take_due_connect_probes(1);
         schedule.finish_listener(target, Ok(()), now);
 
         assert_eq!(schedule.start_traces(1, now).len(), 1);

@@ -58,6 +58,7 @@ impl Attempt {
     /// Wraps an IP `packet` in an Ethernet frame that comes back into this host when it is sent. Returns the index of
     /// the interface to send it on, and the frame.
     fn frame(&self, packet: &[u8]) -> (u32, Vec<u8>) {
+        // Without eBPF programs or an Ethernet uplink, the frame goes through `lo`, which needs no MAC addresses.
         let Some((uplink_index, Mac(uplink_mac))) = self.uplink else {
             let no_mac = Mac::default();
             return (
@@ -66,7 +67,8 @@ impl Attempt {
             );
         };
 
-        // The netfilter rule that picks the backend reads the backend's label from the source MAC address.
+        // The netfilter rule that picks the backend reads the backend's label from the source MAC address. There is no
+        // label if the packet is already addressed to the backend.
         let source_mac = self.label.map_or(uplink_mac, kube_vip_common::label::to_mac);
         // This EtherType makes the uplink's egress program feed a copy back into the uplink's ingress.
         let ethertype = LOOPBACK_ETHERTYPE.to_be_bytes();
@@ -123,7 +125,8 @@ pub(super) fn run(
 
     let events = TraceEvents::open()?;
     let filter = Filter::open()?;
-    // The eBPF egress program turns a frame into an incoming one only if it comes from this kind of socket.
+    // The test packets must seem to arrive from outside, so the eBPF egress program loops them back. It does so only
+    // for frames with the agent's socket priority, which `open_fenced` sets.
     let mut socket = PacketSocket::open_fenced()?;
 
     let (create_tables, delete_tables) = trace.table_changes(backends);
@@ -386,18 +389,20 @@ impl<'a> Trace<'a> {
     }
 }
 
-/// The outcome of an attempt whose packet, or its reply, has passed all of the host's rules and reached one of the
-/// [`LAST_CHAINS`] of the temporary table.
+/// Returns the outcome of a test packet, or its reply, that has passed all of the host's own netfilter rules.
+///
+/// It has then reached one of the [`LAST_CHAINS`] of the table that kube-vip adds for the trace. That table drops the
+/// packets that must not leave the host or reach a server.
 fn outcome_at_last_chain(
     packet: &TracedPacket,
     is_reply: bool,
-    is_stopped_by_own_rule: bool,
+    is_dropped_by_trace_table: bool,
 ) -> Outcome {
     if is_reply && packet.tcp_flags & RST != 0 {
         Outcome::Reset(packet.source)
     } else if is_reply {
         Outcome::Answered(packet.source, packet.output_interface)
-    } else if is_stopped_by_own_rule {
+    } else if is_dropped_by_trace_table {
         // The packet was not meant to go further, so no reply is expected.
         Outcome::Passed(packet.destination)
     } else {

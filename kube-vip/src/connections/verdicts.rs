@@ -18,9 +18,9 @@ type BackendCache = BTreeMap<Port, BTreeMap<SocketAddr, Backend>>;
 pub(crate) struct Verdicts {
     ports: BTreeMap<Port, BTreeMap<SocketAddr, Judgement>>,
     /// The frontends where both clients and a probe fail, each with whether it takes a trace to see the fault.
-    alarms: BTreeMap<Port, bool>,
+    failing_ports: BTreeMap<Port, bool>,
     /// The frontends whose backends all refuse, so that their [`Inputs::fallback_backends`] take over.
-    refusing: BTreeSet<Port>,
+    all_refusing_ports: BTreeSet<Port>,
     /// The nodes that forward to no Pod.
     pub(crate) faulty_nodes: BTreeMap<String, Fault>,
     /// A peer has shown that it forwards.
@@ -87,29 +87,31 @@ impl Verdicts {
             let backend_count =
                 backend_cache.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
 
-            // A failed probe alone excludes nothing. `alarms` has the frontends where real clients fail too.
-            let may_exclude = self.alarms.contains_key(port) && inputs.may_exclude(*port);
+            // A failed probe alone excludes nothing. `failing_ports` has the frontends where real clients fail too.
+            let may_exclude = self.failing_ports.contains_key(port) && inputs.may_exclude(*port);
+            // A backend is excluded if another one passes the probe that it fails. The limit of half keeps an overload
+            // from excluding one backend after another.
             let max_exclusions = may_exclude.then_some(backend_count / 2);
             compare_and_exclude(judgements, max_exclusions);
-            if inputs.has_sticky_pods(*port) {
+            if inputs.has_session_affinity(*port) {
                 keep_pods_with_sessions(judgements);
             }
-            revise_unrouted_pods(inputs, *port, judgements, unrouted);
+            revise_verdicts_of_unrouted_pods(inputs, *port, judgements, unrouted);
 
             let all_refuse = count_refusing(judgements) == backend_count;
             if may_exclude && all_refuse {
-                self.refusing.insert(*port);
+                self.all_refusing_ports.insert(*port);
             }
         }
     }
 
     /// Stores the `judgement` of one of the port's backends.
     ///
-    /// If the backend has a fault and real clients fail too (`affects_clients`), the port is added to `alarms`, along
-    /// with whether it takes a packet trace to detect one of its faults.
+    /// If the backend has a fault and real clients fail too (`affects_clients`), the port is added to `failing_ports`,
+    /// along with whether it takes a packet trace to detect one of its faults.
     fn add(&mut self, port: Port, judgement: Judgement, affects_clients: bool) {
         if affects_clients && let Some(fault) = judgement.evidence.blocking_fault() {
-            *self.alarms.entry(port).or_default() |= fault.needs_trace();
+            *self.failing_ports.entry(port).or_default() |= fault.needs_trace();
         }
         self.ports.entry(port).or_default().insert(judgement.backend.address, judgement);
     }
@@ -117,8 +119,9 @@ impl Verdicts {
     /// Gives a verdict to the Pods whose node has no route to some client, while the VIP's owner has one. Returns those
     /// Pods.
     ///
-    /// Their node sends such a client's packets back to the owner. The owner can serve the client, but only by hiding
-    /// its address or by loading its own Pods. So the Pod is marked as failing, to get it excluded if possible.
+    /// Their node sends such a client's packets back to the owner. The owner can serve the client, but must then
+    /// masquerade it, or put extra load on the owner's own Pods. So the Pod is marked as failing, to get it excluded if
+    /// possible.
     fn add_unrouted_pods(
         &mut self,
         inputs: &Inputs,
@@ -132,7 +135,11 @@ impl Verdicts {
                 }
 
                 self.mark_pods_unrouted(inputs, port, host, &mut pods);
-                let is_owner = inputs.entry_host(port) == inputs.host();
+
+                // If this host owns the VIP, it gets the returned packets, and serves flows that the table assigns to a
+                // peer.
+                let vip_owner = inputs.entry_host(port);
+                let is_owner = vip_owner == inputs.host();
                 self.has_returned_flows |= is_owner;
             }
         }
@@ -148,9 +155,10 @@ impl Verdicts {
         host: &str,
         marked_pods: &mut BTreeSet<Target>,
     ) {
-        // `Fails` gets a Pod excluded if possible. That is avoided for UDP, where it would end the Pod's sessions.
+        // `Fails` gets a Pod excluded from load balancing, which would end its UDP sessions. So UDP gets a milder
+        // verdict, provided that the VIP's owner can serve those clients.
         let verdict = if port.is_udp() {
-            verdict_without_route_to_clients(inputs, port)
+            verdict_if_pod_stays_in_use(inputs, port)
         } else {
             Verdict::Fails(Fault::NoDefaultRoute)
         };
@@ -172,12 +180,18 @@ impl Verdicts {
     ///
     /// A backend that has just joined the frontend has no verdict yet. Without this, it would lift the mark, and the
     /// refusing backends would get connections again.
-    pub(super) fn keep_refusing_frontends(mut self, inputs: &Inputs, previous: &Self) -> Self {
-        for port in &previous.refusing {
+    pub(super) fn carry_over_all_refusing_marks(
+        mut self,
+        inputs: &Inputs,
+        previous: &Self,
+    ) -> Self {
+        for port in &previous.all_refusing_ports {
+            // `of` yields the probed backends of a frontend, with their verdicts.
             let all_refuse =
                 self.of(*port).all(|(_, verdict)| *verdict == Verdict::Fails(Fault::Refused));
-            if all_refuse && self.alarms.contains_key(port) && inputs.may_exclude(*port) {
-                self.refusing.insert(*port);
+            // As when the mark was set, real clients must fail too, and excluding backends must be allowed.
+            if all_refuse && self.failing_ports.contains_key(port) && inputs.may_exclude(*port) {
+                self.all_refusing_ports.insert(*port);
             }
         }
         self
@@ -185,7 +199,7 @@ impl Verdicts {
 
     /// The frontends whose clients fail, each with whether the cause lies on the clients' path.
     pub(crate) fn alarms(&self) -> impl Iterator<Item = (Port, bool)> {
-        self.alarms.iter().map(|(port, needs_trace)| (*port, *needs_trace))
+        self.failing_ports.iter().map(|(port, needs_trace)| (*port, *needs_trace))
     }
 
     /// The frontends with a Pod whose node has no route to some clients, each with the name of that node.
@@ -238,7 +252,7 @@ impl Verdicts {
     }
 
     /// The frontends with a backend that fails, and did not in `previous`.
-    pub(super) fn newly_failing(&self, previous: &Self) -> Vec<Port> {
+    pub(super) fn ports_with_new_failure(&self, previous: &Self) -> Vec<Port> {
         let mut ports = Vec::new();
         for (port, _) in self.alarms() {
             let has_new_failure = self.of(port).any(|(backend, verdict)| {
@@ -257,7 +271,7 @@ impl Verdicts {
     pub(super) fn effects_on_plan(&self) -> impl PartialEq + use<'_> {
         // Only the backends of frontends with failing clients matter.
         let mut backend_states = Vec::new();
-        for port in self.alarms.keys() {
+        for port in self.failing_ports.keys() {
             for (address, judgement) in self.judgements(*port) {
                 let verdict = &judgement.evidence.verdict;
                 let needs_proxy = matches!(verdict, Verdict::NeedsProxy(_));
@@ -270,15 +284,17 @@ impl Verdicts {
                 ));
             }
         }
-        (backend_states, &self.refusing, &self.faulty_nodes, self.has_working_peer)
+        // A node that cannot forward gives up its VIPs only if it has a working peer, so that flag counts too.
+        (backend_states, &self.all_refusing_ports, &self.faulty_nodes, self.has_working_peer)
     }
 
     /// Returns the planned frontends as the probe results modify them: failing backends are excluded, and a frontend
     /// whose direct path a firewall blocks is left to the service proxy.
     pub(crate) fn apply(&self, inputs: &Inputs) -> Frontends {
         let mut frontends = inputs.frontends.clone();
-        // Only the frontends where both a probe and real clients fail are modified.
-        for port in self.alarms.keys() {
+        // Only the frontends where both a probe and real clients fail are modified. One that is already left
+        // (`delegated`) to the service proxy stays as it is, because kube-vip does not pick its backends.
+        for port in self.failing_ports.keys() {
             if let Some(planned) = inputs.frontends.get(&port.key())
                 && planned.delegated.is_none()
                 && let Some(frontend) = self.apply_to_frontend(inputs, *port, planned)
@@ -289,8 +305,10 @@ impl Verdicts {
         frontends
     }
 
-    /// Applies the verdicts to one planned frontend: leaves it to the service proxy if a firewall requires that, or
-    /// else excludes its failing backends. Returns `None` to keep the planned frontend.
+    /// Applies the probe results (judgements) to one planned frontend. Returns `None` to keep it as planned.
+    ///
+    /// If a firewall requires it, the frontend is left to the service proxy. If all its backends refuse connections, it
+    /// falls back on those that a health check has excluded. Otherwise its failing backends are excluded.
     fn apply_to_frontend(
         &self,
         inputs: &Inputs,
@@ -302,8 +320,9 @@ impl Verdicts {
             return Some(delegated);
         }
 
-        let mut backends = planned.served_by().into_owned();
-        let do_all_refuse = self.refusing.contains(&port);
+        let all_backends = planned.served_by();
+        let mut backends = all_backends.into_owned();
+        let do_all_refuse = self.all_refusing_ports.contains(&port);
         let has_exclusions =
             judgements.values().any(|judgement| judgement.effect == Effect::Excluded);
         if do_all_refuse {
@@ -316,7 +335,8 @@ impl Verdicts {
             return None;
         }
 
-        // The plan may have changed since the verdicts were made, so make sure that some backend remains.
+        // The plan may have changed since the verdicts were made, so make sure that some backend remains: one with an
+        // effective weight (`share`) and a forwarding path (`way`).
         let has_usable_backend = backends
             .values()
             .any(|backend| backend.share() > 0 && !matches!(backend.way, ForwardingPath::None(_)));
@@ -324,12 +344,15 @@ impl Verdicts {
             return None;
         }
 
-        // `backends` includes the Service's Pods, so their separate list is dropped.
+        // `backends` includes the Service's Pods, so their separate list is dropped. `delegated: None` means that
+        // kube-vip balances the frontend itself.
         Some(Frontend { backends, pods: None, delegated: None, ..planned.clone() })
     }
 
-    /// For a frontend whose backends in use all refuse connections, excludes the probed `backends`. It readmits those
-    /// that a connect-only health check has excluded, since they may have recovered already.
+    /// Replaces the backends of a frontend where all those in use refuse connections.
+    ///
+    /// Every probed backend is excluded, since all of them refuse. Their place goes to the fallback backends, which a
+    /// connect-only health check has excluded, but which may have recovered since.
     fn switch_to_fallback_backends(
         &self,
         inputs: &Inputs,
@@ -371,7 +394,8 @@ impl Verdicts {
                     && let Some(finding) = judgement.finding(inputs.name(port), port)
                 {
                     let needs_proxy = matches!(judgement.evidence.verdict, Verdict::NeedsProxy(_));
-                    // The clients of such a backend still get through, by way of the service proxy.
+                    // With `NeedsProxy`, only the direct path fails, and clients get through by way of the service
+                    // proxy. The finding is an error only if the proxy cannot reach the backend either.
                     let is_proxied = needs_proxy && finding.severity != Severity::Error;
                     failures.push((is_proxied, finding));
                 }
@@ -388,7 +412,7 @@ impl Verdicts {
 
     /// Returns these verdicts with all exclusions of backends cancelled. The probe results themselves stay.
     pub(super) fn without_exclusions(mut self) -> Self {
-        self.refusing.clear();
+        self.all_refusing_ports.clear();
         for (_, judgement) in self.ports.values_mut().flatten() {
             judgement.effect = Effect::None;
         }
@@ -396,9 +420,11 @@ impl Verdicts {
     }
 }
 
-/// Revises the verdicts of the `unrouted` Pods, whose node has no route to some client, unless they are excluded. For a
-/// Pod that stays in use, the verdict depends on whether the VIP's owner can serve those clients.
-fn revise_unrouted_pods(
+/// Replaces the verdict of each `unrouted` Pod that is not excluded from new connections.
+///
+/// Such a Pod's node has no route to some clients. The new verdict depends on whether the VIP's owner can serve those
+/// clients instead.
+fn revise_verdicts_of_unrouted_pods(
     inputs: &Inputs,
     port: Port,
     judgements: &mut BTreeMap<SocketAddr, Judgement>,
@@ -406,7 +432,7 @@ fn revise_unrouted_pods(
 ) {
     for (address, judgement) in judgements {
         if unrouted.contains(&(port, *address)) && judgement.effect != Effect::Excluded {
-            judgement.evidence.verdict = verdict_without_route_to_clients(inputs, port);
+            judgement.evidence.verdict = verdict_if_pod_stays_in_use(inputs, port);
         }
     }
 }
@@ -467,7 +493,7 @@ fn with_proxy(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
 
 /// The verdict on a Pod whose node has no route to some clients, and sends their packets back to the VIP's owner. It
 /// depends on whether the owner can serve those clients instead.
-fn verdict_without_route_to_clients(inputs: &Inputs, port: Port) -> Verdict {
+fn verdict_if_pod_stays_in_use(inputs: &Inputs, port: Port) -> Verdict {
     // The owner's service proxy can serve those clients from any Pod.
     if inputs.service(port).is_some() && !inputs.has_local_policy(port) {
         return Verdict::NeedsProxy(Fault::NoDefaultRoute);

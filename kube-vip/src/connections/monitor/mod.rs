@@ -37,7 +37,7 @@ struct Shared {
     verdicts: watch::Sender<Arc<Verdicts>>,
     /// Notified when the verdicts call for another plan.
     changed: Notify,
-    refusal_withheld: Arc<Notify>,
+    backend_reset_dropped: Arc<Notify>,
     counts: Mutex<Counts>,
 }
 
@@ -65,17 +65,19 @@ impl Monitor {
         counters: Option<Arc<HandshakeCounters>>,
         bulletin: Option<Bulletin>,
     ) -> (Self, impl Future<Output = ()> + use<>) {
-        let inputs = Inputs::new(view, &DataPlane::default(), bulletin.is_some());
+        let has_peers = bulletin.is_some();
+        let inputs = Inputs::new(view, &DataPlane::default(), has_peers);
         let shared = Arc::new(Shared {
             inputs: watch::Sender::new(Arc::new(inputs)),
             verdicts: watch::Sender::default(),
             changed: Notify::new(),
-            refusal_withheld: Arc::default(),
+            backend_reset_dropped: Arc::default(),
             counts: Mutex::default(),
         });
 
         let (requests, received) = mpsc::channel(MAX_REQUESTS);
         let task = Task::new(Arc::clone(&shared), links, counters, bulletin);
+        // The task publishes its latest verdicts in `shared`. The handle's own copy is the one that the plan follows.
         (Self { shared, requests, verdicts: Arc::default() }, task.run(received))
     }
 
@@ -97,7 +99,7 @@ impl Monitor {
     /// Notify it when a backend has refused a connection, and the eBPF programs have dropped the reset so that the
     /// client retries.
     pub(crate) fn refusal_signal(&self) -> Arc<Notify> {
-        Arc::clone(&self.shared.refusal_withheld)
+        Arc::clone(&self.shared.backend_reset_dropped)
     }
 
     pub(crate) fn inputs(&self) -> Arc<Inputs> {
@@ -146,8 +148,8 @@ impl Monitor {
         Some(self.verdicts().faulty_nodes.get(inputs.host())?.of_node(inputs.host()))
     }
 
-    /// Returns the warning or error to show for a backend, if any. It comes from the probes if they have reached a
-    /// verdict, and otherwise from the handshakes of real clients.
+    /// Returns the warning or error to show for a backend, if any. It describes the result (verdict) of the backend's
+    /// probes. Without one, it describes the failed handshakes of real clients.
     pub(crate) fn problem(&self, port: Port, backend: SocketAddr) -> Option<Condition> {
         let inputs = self.inputs();
         let verdicts = self.verdicts();
@@ -158,6 +160,8 @@ impl Monitor {
         }
 
         let traffic = self.shared.counts().traffic(&port.backend_address(backend))?;
+        // Only probed backends are compared with each other, so no other backend is known to work better. That limits
+        // the severity to a warning.
         let another_does_better = false;
         traffic_finding(inputs.name(port), backend, traffic, another_does_better)
     }

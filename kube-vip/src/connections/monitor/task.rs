@@ -62,7 +62,7 @@ pub(super) struct Task {
     refusals: Refusals,
     unrouted: UnroutedClients,
     /// The contents of `NO_RETRY`; `None` while they may be an earlier agent's.
-    no_retry: Option<BTreeSet<TransportAddr>>,
+    no_retry_map_contents: Option<BTreeSet<TransportAddr>>,
     listener_probes: JoinSet<(Target, Result<(), Fault>)>,
     /// At most one, because all use the same table.
     traces: JoinSet<Vec<(Target, Evidence)>>,
@@ -82,8 +82,8 @@ pub(super) struct Task {
     /// The last call of [`Self::reconcile`] had nothing to do.
     had_no_work: bool,
     /// The sum of all opened connections, and when it last changed.
-    total_opened: u64,
-    last_opened_time: Instant,
+    total_connections: u64,
+    last_connection_time: Instant,
 }
 
 /// The result of probing some of this node's Pods, to find out whether it forwards at all.
@@ -96,6 +96,8 @@ enum SampleResult {
 }
 
 impl Task {
+    /// Creates the task that probes backends. `counters` are the handshake counters of the eBPF programs, and
+    /// `peer_channel` exchanges probe results with the other hosts.
     pub(super) fn new(
         shared: Arc<Shared>,
         links: watch::Receiver<Links>,
@@ -110,7 +112,8 @@ impl Task {
             schedule: Schedule::default(),
             refusals: Refusals::default(),
             unrouted: UnroutedClients::default(),
-            no_retry: None,
+            // The eBPF map `NO_RETRY` may still have the entries of an earlier agent, so its contents are unknown.
+            no_retry_map_contents: None,
             listener_probes: JoinSet::new(),
             traces: JoinSet::new(),
             next_trace: Instant::now(),
@@ -122,8 +125,8 @@ impl Task {
             node_fault: None,
             reports_forwarding: false,
             had_no_work: false,
-            total_opened: 0,
-            last_opened_time: Instant::now(),
+            total_connections: 0,
+            last_connection_time: Instant::now(),
         }
     }
 
@@ -150,7 +153,7 @@ impl Task {
                     false
                 }
                 // A backend has refused a client, and the eBPF programs have dropped the reset.
-                () = self.shared.refusal_withheld.notified() => {
+                () = self.shared.backend_reset_dropped.notified() => {
                     if let Some(reading) = self.read_counters() {
                         self.probe_refusing_backends(&reading);
                     }
@@ -187,14 +190,16 @@ impl Task {
         self.process_counters(is_audit);
         self.read_unrouted_clients(is_audit);
 
-        // Forwarding is checked at every other tick. An idle task ticks rarely, so it checks every time.
+        // Forwarding is checked at every other tick. Without work or recent connections, this task is idle and ticks
+        // rarely, so it checks every time.
         if ticks_since_audit.is_multiple_of(2) || self.is_idle() {
             self.check_forwarding();
         }
 
-        // Reconcile once more after the work has ended, so that the last verdicts and the last report are cleared.
-        let stays_without_work = self.has_no_work() && self.had_no_work;
-        if !stays_without_work {
+        // Reconcile while there is something to probe or report, and once more afterwards to clear the last results.
+        let has_work = !self.has_no_work();
+        let had_work = !self.had_no_work;
+        if has_work || had_work {
             self.reconcile();
         }
     }
@@ -230,21 +235,22 @@ impl Task {
         self.shared.counts().end_failure_streak(&port.backend_address(backend));
     }
 
-    /// When the tick after the one that was due at `last` is due. An idle task ticks only once a second.
-    fn next_tick(&self, last: Instant) -> Instant {
+    /// Returns the time of the next tick, which is normally [`INTERVAL`] after the previous one was due.
+    fn next_tick(&self, previous_due: Instant) -> Instant {
         if self.is_idle() {
+            // Tick only once a second (`ROUND`), together with the agent's other periodic work.
             return beat::after(Instant::now(), ROUND);
         }
 
         // After a pause of the process, skip the missed ticks instead of catching up.
-        let on_schedule = last + INTERVAL;
+        let on_schedule = previous_due + INTERVAL;
         let earliest = Instant::now() + INTERVAL / 2;
         on_schedule.max(earliest)
     }
 
     /// Whether the task has no work, and no connection has been opened for a while.
     fn is_idle(&self) -> bool {
-        self.has_no_work() && self.last_opened_time.elapsed() >= IDLE_AFTER
+        self.has_no_work() && self.last_connection_time.elapsed() >= IDLE_AFTER
     }
 
     fn inputs(&self) -> Arc<Inputs> {
@@ -305,10 +311,11 @@ impl Task {
 
     /// Notes the time if a connection has been opened since the last `reading`, to tell when the task is idle.
     fn record_activity(&mut self, reading: &[(u32, Handshakes)], now: Instant) {
-        let total_opened: u64 = reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
-        if total_opened != self.total_opened {
-            self.total_opened = total_opened;
-            self.last_opened_time = now;
+        let total_connections: u64 =
+            reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
+        if total_connections != self.total_connections {
+            self.total_connections = total_connections;
+            self.last_connection_time = now;
         }
     }
 
@@ -340,7 +347,12 @@ impl Task {
         for port in ports {
             for backend in inputs.own_backends(port) {
                 if let Some(behaviour) = behaviours.get(&port.backend_address(backend.address)) {
-                    self.schedule.request_probes(port, backend, Reason::Counts(*behaviour), now);
+                    self.schedule.request_probes(
+                        port,
+                        backend,
+                        Reason::ClientsFail(*behaviour),
+                        now,
+                    );
                 }
             }
         }
@@ -394,7 +406,7 @@ impl Task {
         let mut last_fault = None;
         for (port, pod) in forwarding_samples(inputs) {
             let has_result =
-                self.schedule.request_probes(port, pod, Reason::Forwarding, Instant::now());
+                self.schedule.request_probes(port, pod, Reason::ForwardingCheck, Instant::now());
             has_all_results &= has_result;
 
             last_fault = self.schedule.get(port, &pod).and_then(firewall_fault);
@@ -423,6 +435,7 @@ impl Task {
     /// Brings the probe schedule, the verdicts and the report to the peers up to date, and starts the probes that are
     /// due.
     fn reconcile(&mut self) {
+        // `tick` reads this flag, to stop calling this function once the work has ended.
         self.had_no_work = self.has_no_work();
         let inputs = self.inputs();
         let now = Instant::now();
@@ -435,22 +448,24 @@ impl Task {
         self.schedule.set_traffic(|(port, backend)| {
             self.shared.counts().traffic(&port.backend_address(backend))
         });
+        // The host's firewall may ban some clients on purpose, which is no fault of a backend.
         self.schedule.ignore_banned_clients(&inputs);
 
-        // Repeat the probes of failing backends, and drop those that no longer matter.
+        // Repeat the probes of failing backends, and drop those that no longer matter. An alarm (both the probe and
+        // real clients fail) stays on while it diverts clients from the backend.
         let previous = Arc::clone(&self.shared.verdicts.borrow());
         self.schedule.end_alarms(|target| previous.has_effect(target), now);
-        self.schedule.retry_and_prune(&inputs, now);
+        self.schedule.prune_entries_and_retry_probes(&inputs, now);
 
         // Merge the results of all hosts into new verdicts.
         let report = self.own_report(finished_requests);
         let verdicts = self.publish_verdicts(&inputs, &report, &previous);
-        self.retry_newly_failing(&inputs, &verdicts, &previous, now);
+        self.retry_failed_probes_after_new_failure(&inputs, &verdicts, &previous, now);
 
         // Act on the new verdicts.
         self.reply_to_doctor(&report, &verdicts, now);
         self.update_no_retry_map(&verdicts, now);
-        self.probe_for_comparison(&inputs, &verdicts, now);
+        self.probe_siblings_of_failing_backends(&inputs, &verdicts, now);
         self.send_report_to_peers(report, requested_ports, &verdicts, now);
         self.start_listener_probes(&inputs);
         self.start_traces(&inputs, now);
@@ -468,7 +483,8 @@ impl Task {
             self.peer_reports.iter().map(|(host, (report, _))| (host.as_str(), report));
         let all_reports = peer_reports.chain([(inputs.host(), own_report)]);
         let merged = Verdicts::merge(inputs, all_reports);
-        let verdicts = Arc::new(merged.keep_refusing_frontends(inputs, previous));
+        // If all backends of a frontend refused connections, a new backend that is not probed yet must not undo that.
+        let verdicts = Arc::new(merged.carry_over_all_refusing_marks(inputs, previous));
 
         self.shared.verdicts.send_replace(Arc::clone(&verdicts));
         if previous.effects_on_plan() != verdicts.effects_on_plan() {
@@ -479,22 +495,22 @@ impl Task {
 
     /// If a backend has begun to fail since the `previous` verdicts, probes the other failed backends of its frontend
     /// again without the usual backoff. One of them may have recovered, and could take over the clients.
-    fn retry_newly_failing(
+    fn retry_failed_probes_after_new_failure(
         &mut self,
         inputs: &Inputs,
         verdicts: &Verdicts,
         previous: &Verdicts,
         now: Instant,
     ) {
-        let newly_failing = verdicts.newly_failing(previous);
-        if newly_failing.is_empty() {
+        let ports_with_new_failure = verdicts.ports_with_new_failure(previous);
+        if ports_with_new_failure.is_empty() {
             return;
         }
 
-        for port in newly_failing {
+        for port in ports_with_new_failure {
             self.schedule.reset_backoff(port, now);
         }
-        self.schedule.retry_and_prune(inputs, now);
+        self.schedule.prune_entries_and_retry_probes(inputs, now);
     }
 
     /// Sends `report` with only the probe results that the peers need: those of the frontends that `kube-vip doctor`
@@ -524,7 +540,7 @@ impl Task {
             self.doctor_requests.iter().map(|(id, request)| (*id, request.ports.clone()));
 
         Report {
-            verdicts: self.schedule.verdicts(),
+            verdicts: self.schedule.evidence_for_report(),
             alarms: alarms.into_iter().collect(),
             fault: self.node_fault.clone(),
             forwards: self.reports_forwarding,
@@ -538,7 +554,12 @@ impl Task {
     /// For each frontend with a failing backend, probes a few of this host's other backends in the same way.
     ///
     /// A backend is excluded only if another one passes the probe that it fails.
-    fn probe_for_comparison(&mut self, inputs: &Inputs, verdicts: &Verdicts, now: Instant) {
+    fn probe_siblings_of_failing_backends(
+        &mut self,
+        inputs: &Inputs,
+        verdicts: &Verdicts,
+        now: Instant,
+    ) {
         // An alarm means that both a backend's probe and real clients fail.
         for (port, needs_trace) in verdicts.alarms() {
             let backends_without_alarm: Vec<_> = inputs
@@ -548,7 +569,12 @@ impl Task {
                 .collect();
 
             for backend in backends_without_alarm {
-                self.schedule.request_probes(port, backend, Reason::Alarm { needs_trace }, now);
+                self.schedule.request_probes(
+                    port,
+                    backend,
+                    Reason::SiblingFails { needs_trace },
+                    now,
+                );
             }
         }
     }
@@ -556,17 +582,19 @@ impl Task {
     /// Collects the clients that the eBPF programs have sent back to the VIP's owner, because this host has no route to
     /// them. Forgets a client once it has a route or its frontend is gone.
     ///
-    /// If `is_audit`, the eBPF map's entries for removed frontends are deleted too.
+    /// `is_audit` is set for the periodic cleanup, which also deletes the eBPF map's entries for removed frontends.
     fn read_unrouted_clients(&mut self, is_audit: bool) {
         let inputs = self.inputs();
         let Some(counters) = &self.counters else { return };
+        // This is only for clusters with a service proxy (kube-proxy), which serves those clients on the owner.
         if !inputs.has_service_proxy {
             return;
         }
 
         let is_frontend_gone = |key: &TransportAddr| !inputs.frontends.contains_key(key);
+        let should_delete_entry = |key: &TransportAddr| is_audit && is_frontend_gone(key);
         let clients = counters
-            .take_unrouted_clients(|key| is_audit && is_frontend_gone(key))
+            .take_unrouted_clients(should_delete_entry)
             .inspect_err(|error| debug!(%error, "failed to read unrouted clients"))
             .unwrap_or_default();
 
@@ -593,19 +621,19 @@ impl Task {
 
     /// Updates the eBPF map `NO_RETRY`, which lists the frontends whose clients get a backend's refusal at once.
     ///
-    /// Normally the programs drop the reset, so that the client retries and reaches another backend. That only delays
-    /// the client if the refusing backend does not get excluded.
+    /// Normally the programs drop ("withhold") the reset, so that the client retries and reaches another backend. If
+    /// the refusing backend stays in use, however, the retry is refused too, and the client has waited for nothing.
     fn update_no_retry_map(&mut self, verdicts: &Verdicts, now: Instant) {
         let Some(counters) = &self.counters else { return };
         let refusing_backends_in_use =
             self.schedule.refusing().filter(|target| !verdicts.is_excluded(*target));
         let frontends = self.refusals.update_refusing(refusing_backends_in_use, now);
-        if self.no_retry.as_ref() == Some(&frontends) {
+        if self.no_retry_map_contents.as_ref() == Some(&frontends) {
             return;
         }
 
         // After a failure, the map's contents count as unknown, so that the next call writes them again.
-        self.no_retry = match counters.set_no_retry(&frontends) {
+        self.no_retry_map_contents = match counters.set_no_retry(&frontends) {
             Ok(()) => Some(frontends),
             Err(error) => {
                 debug!(%error, "failed to update the frontends that withhold no refusals");
@@ -682,7 +710,7 @@ impl Task {
     /// Spawns the due probes that check whether a backend listens, up to [`MAX_LISTENER_PROBES`] at a time.
     fn start_listener_probes(&mut self, inputs: &Arc<Inputs>) {
         let free_slots = MAX_LISTENER_PROBES - self.listener_probes.len();
-        for (port, backend, is_suspect) in self.schedule.start_listeners(free_slots) {
+        for (port, backend, is_suspect) in self.schedule.take_due_connect_probes(free_slots) {
             let inputs = Arc::clone(inputs);
             self.listener_probes.spawn(async move {
                 let result = listener::probe(&inputs, port, backend, is_suspect).await;
@@ -713,7 +741,9 @@ impl Task {
 }
 
 /// Schedules probes of this host's backends of `ports`, unless they have a result from after `start_time`. Returns
-/// whether no result is outstanding.
+/// whether all results are in.
+///
+/// The ports share a limit of one batch of packet traces, [`MAX_TRACED_BACKENDS`]. Further backends are skipped.
 fn request_fresh_results(
     schedule: &mut Schedule,
     inputs: &Inputs,
@@ -725,8 +755,8 @@ fn request_fresh_results(
     for &port in ports {
         let limit_per_port = MAX_TRACED_BACKENDS / ports.len();
         for backend in inputs.own_backends(port).take(limit_per_port) {
-            has_all_results &=
-                schedule.request_probes(port, backend, Reason::Request(start_time), now);
+            let is_done = schedule.request_probes(port, backend, Reason::Doctor(start_time), now);
+            has_all_results &= is_done;
         }
     }
     has_all_results
@@ -775,8 +805,10 @@ fn forwarding_samples(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> 
         .take(FORWARDING_SAMPLES)
 }
 
-/// Traces the clients' path through netfilter to each backend, and completes the verdicts with the checks that a trace
-/// cannot make.
+/// Traces the clients' path through netfilter to each backend, and returns each backend's evidence: the verdict of its
+/// trace, corrected by further checks.
+///
+/// Those look for a dead gateway, a UDP Pod that ignores its clients, and Pods that the service proxy cannot reach.
 async fn trace(
     shared: Arc<Shared>,
     inputs: Arc<Inputs>,
@@ -837,6 +869,8 @@ async fn complete_evidence(
     let traffic = shared.counts().traffic(&port.backend_address(backend.address));
     let fails_real_clients =
         matches!(traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
+    // The test packets have reached the backend, yet real clients get no answer. A dead gateway has the same effect as
+    // a missing route, and `NoDefaultRoute` stands for both.
     if verdict.is_clean_trace()
         && fails_real_clients
         && let Some(counters) = counters
@@ -845,6 +879,7 @@ async fn complete_evidence(
         return Verdict::Fails(Fault::NoDefaultRoute).into();
     }
 
+    // This check also follows an inconclusive trace. Only a definite failure skips it.
     let is_local_pod = backend.is_pod && backend.route == Route::Local;
     if is_local_pod
         && verdict.failure().is_none()

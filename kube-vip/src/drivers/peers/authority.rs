@@ -230,8 +230,9 @@ impl History {
     /// Remembers the backends that a frontend had `before` a change but not `after` it, and their hosts. If the list of
     /// removed backends is full, its oldest entries make room.
     fn remember_removed_backends(&mut self, before: &Frontend, after: &Frontend) {
-        // The list must hold all backends that this change can remove. It never shrinks, and has a minimum size.
-        let capacity = backends(before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
+        // The list must have room for all backends that this change can remove, and for as many as it has already.
+        let max_removals = backends(before).count();
+        let capacity = max_removals.max(self.removed.len()).max(MIN_REMOVED_HISTORY);
 
         let remaining: HashSet<_> = backends(after).collect();
         for (address, host) in backends(before) {
@@ -239,6 +240,7 @@ impl History {
                 continue;
             }
 
+            // If the list is full, drop its oldest entry, which is at the back.
             self.removed.truncate(capacity - 1);
             self.removed.push_front(address);
             if let Some(host) = host {

@@ -73,9 +73,12 @@ async fn send_to(
     mut latest: watch::Receiver<Vec<u8>>,
 ) {
     while latest.changed().await.is_ok() {
+        // There is no messenger while the transport is not running. Skipping is harmless, since broadcasts are
+        // repeated.
         let Some(messenger) = messenger.borrow().clone() else { continue };
         let message = latest.borrow_and_update().clone();
         let response = messenger.send(node, message, TIMEOUT).await.unwrap_or_default();
+        // Do not hold on to the transport during the pause below.
         drop(messenger);
 
         let outcome = Response::decode(&response).map(|response| response.outcome);

@@ -33,7 +33,7 @@ pub(super) struct Effects {
 struct FrontendChanges {
     has_modified: bool,
     /// An added frontend may have been removed earlier.
-    has_returning: bool,
+    has_readded: bool,
     has_new_udp: bool,
 }
 
@@ -51,7 +51,7 @@ impl Departed {
         // A new frontend can have flows only if it has existed before, under this agent or under the previous one.
         let is_starting = self.began.elapsed() < STARTUP_GRACE;
         let frontends = self.record_frontend_changes(before, after);
-        let may_have_old_flows = is_starting || frontends.has_returning;
+        let may_have_old_flows = is_starting || frontends.has_readded;
 
         let mut needs_nat_sync = false;
         let mut has_changed_owner = false;
@@ -67,11 +67,12 @@ impl Departed {
             }
         }
 
+        // `nodes` maps each host's name to its index in the eBPF map, and `names` is the reverse.
         let have_hosts_changed = before.nodes != after.nodes || before.names != after.names;
         let may_have_moved_flows =
             frontends.has_modified || has_changed_owner || have_hosts_changed || may_have_old_flows;
 
-        // A new UDP frontend needs a scan too: the periodic scans of UDP sessions begin only once one has seen it.
+        // A new UDP frontend needs a scan too, because that scan starts the periodic scans of UDP sessions.
         let needs_location_scan = may_have_moved_flows || frontends.has_new_udp;
         Effects { needs_location_scan, needs_nat_sync }
     }
@@ -91,7 +92,7 @@ impl Departed {
             let is_added = change.old.is_none();
             let is_removed = change.new.is_none();
             if is_added {
-                changes.has_returning |= bit.is_set(&self.removed_ports);
+                changes.has_readded |= bit.is_set(&self.removed_ports);
                 changes.has_new_udp |= protocol == Protocol::Udp;
             } else if is_removed {
                 bit.set(&mut self.removed_ports);

@@ -83,7 +83,7 @@ impl Discovery {
     /// annotation of its Node, and keeps the transport (`mesh`) informed of the agents that other Nodes publish.
     ///
     /// `receiver` handles incoming messages, and `messenger` gets the handle for sending. `identity` has the keys that
-    /// outlast a restart, if any.
+    /// outlast a restart, if any: those of the transport, and the public key for this agent's claims to Leases.
     async fn run(
         mut self,
         messenger: watch::Sender<Option<Messenger>>,
@@ -103,8 +103,9 @@ impl Discovery {
         let mut published = self.annotation(&mesh, claim_key.clone());
         let server = self.server.clone();
         let nodes = self.nodes.clone();
+        let annotation_key = self.key;
         let annotation_writer =
-            Annotation::start(server, &self.node, (self.key, &published), nodes, last_error);
+            Annotation::start(server, &self.node, (annotation_key, &published), nodes, last_error);
 
         loop {
             let all_nodes = self.nodes.borrow_and_update().clone().unwrap_or_default();
@@ -117,7 +118,8 @@ impl Discovery {
 
             self.update_peer_list(&mesh, &all_nodes, &published);
             // Publishing the sending handle again signals that the list of peers may have changed.
-            messenger.send_replace(Some(mesh.post()));
+            let sending_handle = mesh.post();
+            messenger.send_replace(Some(sending_handle));
 
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}

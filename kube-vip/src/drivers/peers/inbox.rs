@@ -50,16 +50,16 @@ pub(super) async fn recheck_quarantines(shared: Arc<Shared>) {
 impl Shared {
     /// Handles one encoded message from the peer `from`, and returns the response.
     ///
-    /// Records that the peer is not yet authorized to send wait in its quarantine. If some that it needed were lost
-    /// there, the response makes the peer send all its records again (a resync).
+    /// A record is held back in a quarantine until its sender is authorized. If the quarantine has dropped records that
+    /// became acceptable later, the response makes the peer send everything again (a resync).
     fn respond(&self, from: &str, body: &[u8]) -> Response {
         let mut quarantines = self.quarantines();
         let quarantine = quarantines.entry(from.to_owned()).or_default();
         quarantine.expire();
 
-        // If the peer must send everything again, this host no longer counts as having all its flows.
-        let has_begun_resync = quarantine.begin_resync();
-        if has_begun_resync {
+        // `caught_up` tracks the peers whose flows this host has in full. A peer that must resend is not among them.
+        let needs_resync = quarantine.take_resync_request();
+        if needs_resync {
             self.caught_up.restart_sync(from);
         }
 
@@ -109,19 +109,22 @@ impl Shared {
         quarantine: &mut Quarantine,
     ) -> Result<Outcome, SysError> {
         let snapshot = self.snapshot();
-        let has_ebpf_maps = self.records.is_some();
+        let flow_maps = &self.records;
+        let has_ebpf_maps = flow_maps.is_some();
         let is_data_plane_ready = snapshot.uplink.is_some();
 
         // The arms are ordered by what a message needs: nothing, the eBPF maps, or a data plane that is ready.
         let records = match message {
             Message::Greeting => {
+                // A greeting is a keepalive, and also marks the end of a full sync.
                 self.caught_up.record_greeting(from);
                 // The peer may have restarted, which the task that sends to it should find out soon.
                 self.with_outbox(from, |outbox| outbox.greeted.notify_waiters());
                 return Ok(Outcome::Accepted);
             }
             Message::Bulletin(body) => {
-                // Nothing listens to broadcasts while the agent starts, but the peer repeats them.
+                // A bulletin is a broadcast of probe results. Nothing listens to broadcasts while the agent starts, but
+                // the peer repeats them.
                 let _ = self.received_broadcasts.send((from.to_owned(), body));
                 return Ok(Outcome::Accepted);
             }
@@ -131,8 +134,10 @@ impl Shared {
             Message::ExcludedBackends(check_keys) => vec![Record::ExcludedBackends(check_keys)],
 
             _ if !is_data_plane_ready => return Ok(Outcome::RetryLater),
+            // These are the question which reported connections have ended, and its answer.
             Message::AskWhichEnded(flows) => return self.answer_which_ended(from, &flows),
             Message::Ended(flows) => return self.remove_ended(from, &flows),
+            // The sender reports the UDP sessions of a third `host`, which has stopped answering.
             Message::RelayedLocations { host, sessions } => {
                 return self.write_relayed(&snapshot, &host, &sessions);
             }
@@ -150,6 +155,7 @@ impl Shared {
                 }
                 locations.into_iter().map(Record::FlowLocation).collect()
             }
+            // These are session affinity entries, which bind a client to a backend.
             Message::Sessions(affinities) => affinities.into_iter().map(Record::Session).collect(),
         };
 
@@ -193,7 +199,9 @@ impl Shared {
 
     /// Holds back a record in `quarantine`, in case its sender `from` gains the `role` that the record needs.
     ///
-    /// As an exception, the location of a TCP connection that is too old to be verified is stored at once.
+    /// The exception is a report that a TCP connection lives on the sender (a location). If the connection is older
+    /// than this agent's knowledge of the backends, the sender's role can never be checked.
+    /// [`Self::store_unverifiable_location`] then stores the report at once, but replaces no known flow.
     fn handle_unauthorized(
         &self,
         snapshot: &MapSnapshot,
@@ -220,8 +228,8 @@ impl Shared {
     /// Stores that a connection lives on the peer `from`, although that peer is not known to serve its frontend.
     /// Returns whether it was stored.
     ///
-    /// This is only for a connection that began before this agent first saw the frontend, since its backend may have
-    /// been removed before that. It never replaces a flow that is already known.
+    /// This applies only to a connection that is older than this agent's history of the frontend. The peer may have had
+    /// a backend back then, which this agent cannot know. A flow that is already known is never replaced.
     fn store_unverifiable_location(
         &self,
         snapshot: &MapSnapshot,
@@ -229,7 +237,9 @@ impl Shared {
         received: &FlowLocation,
     ) -> Result<bool, SysError> {
         let age = Duration::from_secs(received.age.into());
+        // `port` returns the flow's VIP, port and protocol, which identify its frontend.
         let Some(frontend) = received.flow.port() else { return Ok(false) };
+        // `authority` remembers the backends that each frontend has had since this agent first saw it.
         let is_unverifiable = self.authority().is_older_than_history(&frontend, age);
         if !is_unverifiable {
             return Ok(false);
@@ -251,7 +261,7 @@ impl Shared {
     /// Stores that these UDP `sessions` live on `host`, so that their packets are forwarded there. `host` has stopped
     /// answering, and another peer has reported them in its place.
     ///
-    /// Any peer may do so, because such a report never replaces a session that is already known.
+    /// Any peer may send such a report, because it never replaces a session that is already known.
     fn write_relayed(
         &self,
         snapshot: &MapSnapshot,
@@ -262,10 +272,12 @@ impl Shared {
 
         for FlowLocation { flow, .. } in sessions {
             let Some(path_to_host) = snapshot.path_to(host, flow.vip.ip()) else { continue };
-            let Some(port) = flow.port() else { continue };
+            // A flow has no frontend if kube-vip does not balance its protocol.
+            let Some(frontend) = flow.port() else { continue };
 
-            let is_valid =
-                flow.is_udp() && self.authority().grants(host.into(), Role::ServesFrontend(port));
+            // Check that `host` serves the frontend, or has done so.
+            let is_valid = flow.is_udp()
+                && self.authority().grants(host.into(), Role::ServesFrontend(frontend));
             if !is_valid {
                 continue;
             }
@@ -340,19 +352,20 @@ impl Shared {
         Ok(Outcome::Accepted)
     }
 
-    /// Stores that a UDP session lives on the peer at index `path` of the eBPF map `NODES`, so that this host forwards
+    /// Stores that a UDP session lives on the peer at `node_index` of the eBPF map `NODES`, so that this host forwards
     /// its packets there. A local flow with the same addresses and ports is removed if the peer's takes precedence.
     fn write_udp_location(
         &self,
         records: &Records,
         session: &Recorded,
-        path: u32,
+        node_index: u32,
         now: u32,
     ) -> Result<(), SysError> {
         let replaces_local_flow = self.udp_sessions().resolve_conflict(session, now);
-        match records.put_udp_stray(&session.flow, path, replaces_local_flow)? {
+        // A stray is an entry that forwards a flow's packets to the host on which it lives.
+        match records.put_udp_stray(&session.flow, node_index, replaces_local_flow)? {
             Put::Written => count(&self.counters.flow_locations, 1),
-            // The table has no room for the session.
+            // The table has kept its contents, because it has no room for the session.
             Put::Kept => count(&self.counters.refused, 1),
         }
         Ok(())
@@ -419,14 +432,17 @@ fn to_translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translat
     let to_server = backend_link.or_else(|| link_to(record.to_server, snapshot.uplink));
 
     let (vip, ..) = frontend;
+    let nat_source_port = record.port;
+    // Go back by the idle time, and one more second. The flow's first packet on this host then always finds an older
+    // timestamp, and updates the entry.
+    let last_used = Records::now().wrapping_sub(record.idle.saturating_add(1));
     Some(Translation {
         flow: record.flow,
-        port: record.port,
+        port: nat_source_port,
         server: record.server,
         backend,
         state: record.state,
-        // Backdate by one second, so that the first packet from either side counts as an update.
-        seen: Records::now().wrapping_sub(record.idle.saturating_add(1)),
+        seen: last_used,
         to_client: link_to(record.to_client, snapshot.uplink_of(vip)),
         to_server,
     })
@@ -434,23 +450,25 @@ fn to_translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translat
 
 /// Whether this host could continue a peer's NAT flow of `frontend` after taking over the VIP.
 fn can_continue_flow(snapshot: &MapSnapshot, frontend: TransportAddr, record: &NatRecord) -> bool {
-    // The flow's NAT source must be the VIP, and not the peer's own address.
     let Some(entry) = snapshot.frontends.get(&frontend) else { return false };
+    // With `from_node`, the NAT source is the peer's own address, which does not move with the VIP.
     if entry.from_node {
         return false;
     }
 
     // The NAT source port must not be a frontend's port, or the backend's replies would not be recognized.
     let (vip, _, protocol) = frontend;
-    let nat_source = (vip, record.port, protocol);
+    let nat_source_port = record.port;
+    let nat_source = (vip, nat_source_port, protocol);
     if snapshot.frontends.contains_key(&nat_source) {
         return false;
     }
 
     // A backend on this host addresses its replies to the VIP. Once this host owns the VIP, they would stay in its
     // kernel, and never be translated. Without the flow, the client gets a reset instead of a timeout.
+    let backend_mac = record.to_server;
     let is_backend_on_this_host =
-        snapshot.uplink.is_some_and(|(_, own_mac)| own_mac == record.to_server);
+        snapshot.uplink.is_some_and(|(_, own_mac)| own_mac == backend_mac);
     !is_backend_on_this_host
 }
 

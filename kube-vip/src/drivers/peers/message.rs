@@ -176,10 +176,10 @@ impl Message {
                 bytes.push(FLOW_LOCATIONS);
                 write_locations(&mut bytes, records);
             }
-            Self::RelayedLocations { host, sessions } => {
+            Self::RelayedLocations { host, sessions: locations } => {
                 bytes.push(RELAYED_LOCATIONS);
                 write_text(&mut bytes, host);
-                write_locations(&mut bytes, sessions);
+                write_locations(&mut bytes, locations);
             }
             Self::AskWhichEnded(flows) => {
                 bytes.push(ASK_WHICH_ENDED);
@@ -189,12 +189,13 @@ impl Message {
                 bytes.push(ENDED);
                 write_flows(&mut bytes, flows);
             }
-            Self::Sessions(records) => {
+            Self::Sessions(affinities) => {
                 bytes.push(SESSIONS);
-                for record in records {
-                    write_affinity(&mut bytes, record);
+                for affinity in affinities {
+                    write_affinity(&mut bytes, affinity);
                 }
             }
+            // A bulletin is a broadcast of probe results, which the caller has already encoded as JSON.
             Self::Bulletin(body) => {
                 bytes.push(BULLETIN);
                 bytes.extend_from_slice(body);

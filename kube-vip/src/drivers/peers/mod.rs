@@ -154,8 +154,8 @@ impl Peers {
         peer_list: PeerList,
     ) -> Self {
         let (records, ring_buffers, sessions) = match replication_maps {
-            Some(ReplicationMaps { records, changes, sessions }) => {
-                (Some(records), Some(changes), sessions)
+            Some(ReplicationMaps { records, changes: ring_buffers, sessions }) => {
+                (Some(records), Some(ring_buffers), sessions)
             }
             None => (None, None, Sessions::default()),
         };
@@ -165,6 +165,8 @@ impl Peers {
         if let Some(ring_buffers) = ring_buffers {
             tasks.spawn(ring_buffer::run(Arc::clone(&shared), ring_buffers));
             tasks.spawn(ring_buffer::watch_overflows(Arc::clone(&shared)));
+            // A stray is a flow that lives on another host than the one that the balancing table selects. These tasks
+            // report this host's strays, and remove the peers' strays once they have ended.
             tasks.spawn(strays::run(Arc::clone(&shared)));
             tasks.spawn(stray_audit::run(Arc::clone(&shared)));
             tasks.spawn(inbox::recheck_quarantines(Arc::clone(&shared)));
@@ -253,6 +255,8 @@ impl Peers {
         let before = self.shared.snapshot.send_replace(Arc::clone(&snapshot));
         drop(authority);
 
+        // Compare the two states. That needs the frontends that were removed earlier (`departed`), because one that
+        // returns may still have flows.
         let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
         let Effects { needs_location_scan, needs_nat_sync } =
             departed.record_changes(&before, &snapshot);
@@ -261,6 +265,7 @@ impl Peers {
             self.shared.for_each_outbox(Outbox::schedule_full_nat_sync);
         }
         if needs_location_scan {
+            // The tables may send some local flows to other hosts, which must be told to forward them here.
             self.shared.location_scan_needed.notify_one();
         }
     }
@@ -283,15 +288,17 @@ impl Peers {
     pub fn report(&self) -> Report {
         let outboxes = self.shared.outboxes();
         let counters = &self.shared.counters;
+        let discovery_error = self.discovery.as_ref().and_then(DiscoveryTask::last_error);
         Report {
             sent: outboxes
                 .values()
                 .map(|(name, outbox)| (name.clone(), outbox.progress()))
                 .collect(),
             translations: counters.translations.load(Ordering::Relaxed),
+            // A stray is a flow whose host has reported its location, because the table may select another host.
             strays: counters.flow_locations.load(Ordering::Relaxed),
             refused: counters.refused.load(Ordering::Relaxed),
-            trouble: self.discovery.as_ref().and_then(DiscoveryTask::last_error),
+            trouble: discovery_error,
         }
     }
 
@@ -441,12 +448,13 @@ async fn manage_senders(shared: Arc<Shared>, peer_list: PeerList) {
         senders.stop_departed(&shared, &peers);
         senders.start_missing(&shared, peers);
 
-        // A large cluster checks its list of peers less often. In a small one, the extra pause is zero.
+        // `pace` slows periodic work down as the cluster grows. In a small cluster, its pause is zero.
         let extra_pause = LARGE_CLUSTER_PAUSE_FACTOR * shared.pace.borrow().pause();
+        // This sleep ends together with the agent's other periodic work, to save wakeups.
         beat::sleep(POLL_INTERVAL + extra_pause).await;
         if peer_list == PeerList::Signalled {
-            // Wait for discovery to signal a change. This fails once discovery has ended, but the loop must go on,
-            // because returning would abort the senders while they still have flows to send.
+            // Peer discovery signals a change by publishing the messenger again. This fails once discovery has ended,
+            // but the loop must go on, because returning would abort the senders while they still have flows to send.
             let _ = messenger_updates.changed().await;
         }
     }

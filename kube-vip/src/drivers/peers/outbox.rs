@@ -381,6 +381,10 @@ impl Outbox {
     }
 
     /// How far replication to this peer has come, for status reports.
+    ///
+    /// In the result, `translations` counts the NAT flows sent, and `strays` the reports of the host on which a flow
+    /// lives. `behind` counts the queued changes, and `sweeping` means that a scan of the NAT table is pending or
+    /// running.
     pub(super) fn progress(&self) -> Progress {
         let state = self.lock();
         // A change is pending until the peer accepts it, whether it has been sent or is still queued.

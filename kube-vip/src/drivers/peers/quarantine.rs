@@ -70,7 +70,8 @@ struct Queue {
 }
 
 impl Quarantine {
-    /// Holds back a record that its sender is not yet authorized to send, until that peer gains `role`.
+    /// Holds back a record that its sender is not yet authorized to send, until that peer gains `role`, such as owning
+    /// a VIP or running a backend. Each peer has a quarantine of its own.
     ///
     /// If the quarantine is full, the record is dropped. The loss is noted, so that the peer can be asked to resend.
     pub(super) fn hold(&mut self, role: Role, record: Record) {
@@ -80,7 +81,8 @@ impl Quarantine {
         }
 
         let queue = self.queues.entry(role).or_default();
-        // A list of excluded backends is large and supersedes the previous one.
+        // A list of excluded backends is large and supersedes the previous one. No other kind of record needs its role,
+        // so the whole queue can go.
         if matches!(record, Record::ExcludedBackends(_)) {
             let superseded = std::mem::take(&mut queue.records);
             self.record_count -= superseded.len();
@@ -148,7 +150,7 @@ impl Quarantine {
     }
 
     /// Consumes a pending resync request, and returns whether there was one.
-    pub(super) fn begin_resync(&mut self) -> bool {
+    pub(super) fn take_resync_request(&mut self) -> bool {
         let is_needed = std::mem::take(&mut self.needs_resync);
         if is_needed {
             self.resyncs += 1;

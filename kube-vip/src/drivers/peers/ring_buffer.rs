@@ -52,11 +52,12 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
     }
 }
 
-/// Queues the flows that the eBPF programs have reported as changed for all peers. `noticed` is when this agent learned
-/// of the first change.
+/// Queues changed flows for every peer. `keys` are the flows that the eBPF programs have reported. `noticed` is when
+/// this agent learned of the first change.
 ///
 /// A key names either a connection to a local backend, which updates a session affinity entry, or else a NAT flow.
 fn queue_changes(shared: &Shared, mut keys: Vec<Key>, noticed: Instant) {
+    // `follow_up` records the session affinity of a connection to a local backend. Such keys need nothing more.
     keys.retain(|key| {
         let has_recorded_affinity = shared.sessions.follow_up(key);
         !has_recorded_affinity
@@ -73,8 +74,10 @@ fn queue_changes(shared: &Shared, mut keys: Vec<Key>, noticed: Instant) {
 /// Whenever it changes, all NAT flows are sent to all peers again.
 pub(super) async fn watch_overflows(shared: Arc<Shared>) {
     let Some(records) = &shared.records else { return };
+    // `untold` reads that count.
     let mut last_lost_changes = records.untold();
     loop {
+        // This sleep ends together with the agent's other periodic work, to save wakeups.
         beat::sleep(OVERFLOW_CHECK_INTERVAL).await;
         let lost_changes = records.untold();
         if lost_changes != last_lost_changes {

@@ -54,9 +54,9 @@ struct RecordCounts {
 }
 
 impl RecordCounts {
-    /// Counts the records of the two kinds that have a rate limit: NAT flows, and reports of the host on which a flow
-    /// lives.
-    fn of(message: &Message) -> Self {
+    /// Counts the records of the two kinds that have a rate limit: NAT flows (`translations`), and reports of the host
+    /// on which a connection or UDP session lives (`locations`).
+    fn in_message(message: &Message) -> Self {
         match message {
             Message::Translations(records) => Self { translations: records.len(), locations: 0 },
             Message::FlowLocations(records)
@@ -169,17 +169,20 @@ impl PeerSender {
 
     /// Handles a failed send: discards the queued work, and waits until the next attempt to reach the peer is due. The
     /// peer gets a full sync when it answers again.
-    async fn back_off(&mut self, pause: Duration, backoff: &mut Backoff) {
+    ///
+    /// The wait is `retry_delay`, plus a further delay in a large cluster.
+    async fn back_off(&mut self, retry_delay: Duration, backoff: &mut Backoff) {
         // Dropping the receiver stops the scan.
         self.running_scan = None;
         self.outbox.mark_unreachable();
-        sleep(pause).await;
+        sleep(retry_delay).await;
 
-        // In a large cluster, `pace` has peers contacted less often. That adds a delay, which urgent work may cut
-        // short. The delay grows with each failure, unless clients send to this host.
+        // The further delay grows with the size of the cluster, and urgent work may cut it short. It also grows with
+        // each failure, unless clients send their packets to this host.
         let pace = self.pace.borrow_and_update().clone();
         let needs_peers_promptly = pace.is_attentive();
-        let extra_delay = backoff.next_delay(pace.usual_factor(), needs_peers_promptly);
+        let cluster_size_factor = pace.usual_factor();
+        let extra_delay = backoff.next_delay(cluster_size_factor, needs_peers_promptly);
         self.wait_before_connect(extra_delay).await;
     }
 
@@ -214,8 +217,9 @@ impl PeerSender {
 
     /// Waits for `time` before connecting to the peer.
     ///
-    /// The wait ends early if the peer must be told where some flows live, or if this host becomes "attentive", as it
-    /// does in a large cluster when clients begin to send to it.
+    /// The wait ends early if the peer must be told where some flows live, or if this host becomes attentive. An
+    /// attentive host contacts its peers at the highest rate. In a large cluster, a host is attentive only while it
+    /// receives the packets of clients.
     async fn wait_before_connect(&mut self, time: Duration) {
         let deadline = Instant::now() + time;
         let was_attentive = self.pace.borrow().is_attentive();
@@ -256,8 +260,10 @@ impl PeerSender {
     /// should look again.
     async fn wait_for_work(&mut self) -> Option<Message> {
         let interval = self.read_keepalive_interval();
+        // After many keepalives in a row, the connection is idle, and the timer waits longer.
         let is_idle = self.keepalives_in_a_row >= IDLE_AFTER;
-        let keepalive = interval.map(|interval| keepalive_due(&self.outbox, interval, is_idle));
+        let keepalive_timer =
+            interval.map(|interval| keepalive_due(&self.outbox, interval, is_idle));
 
         tokio::select! {
             biased;
@@ -271,7 +277,7 @@ impl PeerSender {
                 self.outbox.finish_nat_scan();
                 Some(Message::Greeting)
             }
-            Some(()) = OptionFuture::from(keepalive) => Some(Message::Greeting),
+            Some(()) = OptionFuture::from(keepalive_timer) => Some(Message::Greeting),
             Ok(()) = self.pace.changed() => None,
         }
     }
@@ -281,35 +287,37 @@ impl PeerSender {
     fn read_keepalive_interval(&mut self) -> Option<Duration> {
         let pace = self.pace.borrow_and_update();
 
-        // The peer would take a keepalive for the end of a running NAT table scan.
+        // A keepalive is the same message that ends a scan of the NAT table, so none may be sent during a scan.
         if self.running_scan.is_some() {
             return None;
         }
 
-        // In a large cluster, only the hosts that clients send to keep their connections alive, and less often.
+        // In a small cluster, every host sends keepalives. In a large one, only the hosts that receive the packets of
+        // clients do, and the interval grows with the cluster.
         let sends_keepalives = pace.is_attentive();
-        sends_keepalives.then(|| KEEPALIVE_INTERVAL * pace.entry_factor())
+        let cluster_size_factor = pace.entry_factor();
+        sends_keepalives.then(|| KEEPALIVE_INTERVAL * cluster_size_factor)
     }
 
     /// Sends a message once the rate limit allows it, and handles the response. On failure, returns how long to wait
     /// before starting over with a full sync.
     async fn send_message(&mut self, message: Message) -> Result<(), Duration> {
-        // A long run of keepalives shows that the connection is idle.
+        // A greeting is a keepalive once the peer answers, and an attempt to connect before that. A long run of
+        // keepalives shows that the connection is idle.
         let is_keepalive = matches!(message, Message::Greeting) && self.outbox.is_reachable();
         self.keepalives_in_a_row =
             if is_keepalive { self.keepalives_in_a_row.saturating_add(1) } else { 0 };
 
         // The more records this message has, the longer the next one must wait.
         sleep_until(self.earliest_send).await;
-        let counts = RecordCounts::of(&message);
+        let counts = RecordCounts::in_message(&message);
         self.earliest_send = Instant::now() + counts.rate_limit_delay();
 
         let messenger = self.shared.messenger().ok_or(RETRY_DELAY)?;
         match messenger.send(self.node, message.encode(), RPC_TIMEOUT).await {
             Ok(response) => self.handle_response(&message, &response, counts),
             Err(error) => {
-                // `hosts` returns a copy of the names, from which this takes the peer's.
-                let peer = messenger.hosts().remove(&self.node);
+                let peer = messenger.hosts().get(&self.node).cloned();
                 tracing::debug!(peer, %error, "failed to send a replication message");
                 Err(RETRY_DELAY)
             }

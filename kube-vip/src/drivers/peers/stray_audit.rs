@@ -77,18 +77,21 @@ impl Shared {
         flows: &[Flow],
     ) -> Result<Outcome, SysError> {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
-        // While some flows are still only in the previous agent's maps, an open connection could seem to have ended.
+        // While some flows are still only in the previous agent's maps, an open connection could seem to have ended. So
+        // give no answer. The peer repeats its question periodically.
         if records.is_migrating()? {
             return Ok(Outcome::Accepted);
         }
 
+        // A path is an index into the eBPF map `NODES`. A host has one for each way to reach it.
         let paths_to_peer = path_indexes(&self.snapshot(), peer);
         let mut ended = Vec::new();
         for flow in flows {
-            // This host cannot tell whether a connection that it forwards to a third host has ended. It may have
-            // reported one to correct an outdated report of the peer.
-            let forwarded_to = records.stray_node(flow)?;
-            let is_on_third_host = forwarded_to.is_some_and(|path| !paths_to_peer.contains(&path));
+            // This host may have reported a third host's connection, to correct an outdated record of the peer. It
+            // cannot tell whether such a connection has ended.
+            let forwarding_path = records.stray_node(flow)?;
+            let is_on_third_host =
+                forwarding_path.is_some_and(|path| !paths_to_peer.contains(&path));
             if !is_on_third_host && !records.may_be_open(flow)? {
                 ended.push(*flow);
             }
@@ -101,14 +104,17 @@ impl Shared {
     /// Forgets that these connections live on `peer`, which says that they have ended.
     ///
     /// An entry that points to another host stays, since a peer can speak only for its own connections.
+    ///
+    /// Unless a map access fails, the outcome is `Accepted`, since the peer has no reason to send the message again.
     pub(super) fn remove_ended(&self, peer: &str, flows: &[Flow]) -> Result<Outcome, SysError> {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
 
+        // A path is an index into the eBPF map `NODES`. A host has one for each way to reach it.
         let paths_to_peer = path_indexes(&self.snapshot(), peer);
         for flow in flows {
             // A stray is an entry that forwards a flow's packets to the host on which it lives.
-            let forwarded_to = records.stray_node(flow)?;
-            let points_to_peer = forwarded_to.is_some_and(|path| paths_to_peer.contains(&path));
+            let forwarding_path = records.stray_node(flow)?;
+            let points_to_peer = forwarding_path.is_some_and(|path| paths_to_peer.contains(&path));
             if points_to_peer {
                 records.remove_stray(flow)?;
             }

@@ -105,7 +105,7 @@ fn timed_scan(shared: &Shared, is_full: bool) -> Duration {
     cpu_time
 }
 
-/// Reads the local flows, and queues for each peer those that it should know to live on this host.
+/// Reads the flows that live on this host, and queues a report of each for the peers that may receive its packets.
 ///
 /// UDP sessions are always covered. A full scan adds the TCP connections whose packets now go to another host, and the
 /// UDP sessions of hosts that have stopped answering.
@@ -131,7 +131,8 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
         }
     })?;
 
-    // Match the UDP flows with the sessions of the last scan, and group those by the peers to tell as well.
+    // A UDP session is a flow with its start time, which is known from earlier scans. Update the sessions, and group
+    // them by the peers to tell as well.
     let now = Records::now();
     let local_sessions = shared.udp_sessions().update(&udp_flows, now);
     let mut sessions_by_host = group_sessions(shared, &mut lookup, local_sessions);
@@ -290,6 +291,7 @@ impl<'a> HostLookup<'a> {
     /// Returns the peers that may receive the packets of a TCP connection that lives on this host, and so must be told
     /// to forward them here. `is_proxied` means that the service proxy (kube-proxy) handles the connection.
     fn peers_to_tell_of_connection(&mut self, flow: &Flow, is_proxied: bool) -> Vec<Symbol> {
+        // The two special cases below concern only connections that kube-vip has balanced itself.
         if is_proxied {
             return self.current_receivers(flow);
         }
@@ -300,10 +302,11 @@ impl<'a> HostLookup<'a> {
         let is_served_by_every_proxy =
             entry.is_some_and(|entry| entry.frontend.delegated.is_some() && entry.frontend.routed);
 
-        // If the packets stay on the VIP's owner, any peer may get them: it can become the owner while this host is
-        // unable to report, and after a reboot it does not know where the flow used to go. Large clusters skip this.
+        // If the table selects no agent, the packets go to whichever host owns the VIP. Any peer can become the owner
+        // later, perhaps while this host cannot send reports. So all peers are told in advance, except in a large
+        // cluster.
         let concerns_future_owners =
-            self.snapshot.nodes.len() <= MAX_PEERS_TO_TELL && self.stays_where_it_arrives(flow);
+            self.snapshot.nodes.len() <= MAX_PEERS_TO_TELL && self.table_selects_no_agent(flow);
 
         if is_served_by_every_proxy || concerns_future_owners {
             return self.all_peers().collect();
@@ -312,7 +315,7 @@ impl<'a> HostLookup<'a> {
     }
 
     /// Whether the table selects no host with an agent for a flow, as when its port has no backends.
-    fn stays_where_it_arrives(&mut self, flow: &Flow) -> bool {
+    fn table_selects_no_agent(&mut self, flow: &Flow) -> bool {
         let Some(Selection { node, .. }) = self.selected_node(flow) else { return false };
         node != THIS_NODE && !self.names.contains_key(&node)
     }
@@ -334,9 +337,10 @@ impl<'a> HostLookup<'a> {
         hosts
     }
 
-    /// The peers that must know that a UDP session lives on this host: all that could come to receive its packets.
+    /// Returns the names of the peers that must be told that a UDP session lives on this host: all that could come to
+    /// receive its packets.
     ///
-    /// `fallback_peers` are told if there is no such peer, so that the report survives a failure of this host.
+    /// If there is no such peer, `fallback_peers` are told, so that they can pass the news on if this host fails.
     ///
     /// With `tells_all_peers`, all other hosts are included, unless the VIP owner's service proxy serves the port.
     fn peers_to_tell_of_session(
@@ -345,6 +349,7 @@ impl<'a> HostLookup<'a> {
         tells_all_peers: bool,
         fallback_peers: &[Symbol],
     ) -> Vec<Symbol> {
+        // Without a balancing table for the flow's frontend, there is nobody to tell.
         let Some(Selection { is_routed, .. }) = self.selected_node(flow) else { return Vec::new() };
 
         // Tell only the VIP's present owner. A future owner can serve the client with its own service proxy, whereas a
@@ -361,7 +366,7 @@ impl<'a> HostLookup<'a> {
         if tells_all_peers {
             hosts.extend(self.all_peers());
         } else if is_routed {
-            // The packets of a routed VIP may enter at any host.
+            // The packets of a routed VIP may enter at any host. To limit the number of reports, only some are told.
             hosts.extend(self.all_peers().take(MAX_ENTRY_HOSTS));
         }
 
@@ -397,10 +402,11 @@ impl<'a> HostLookup<'a> {
     fn selected_node(&mut self, flow: &Flow) -> Option<Selection> {
         let port = flow.port()?;
         let entry = self.snapshot.frontends.get(&port)?;
+        // Routers may send the packets of a routed VIP to any host, and not only to one owner.
         let is_routed = entry.frontend.routed;
 
-        // If the port is left to the service proxy of the VIP's owner, the local table is misleading: it names this
-        // host's own proxy. An empty slot has the right meaning, which is that packets stay where they arrive.
+        // Such a port's packets stay on the VIP's owner, which is what an empty slot means. The local table would be
+        // wrong here, because it names this host's own proxy. A port with one owner is never routed.
         if self.is_served_by_owners_proxy(flow) {
             return Some(Selection { node: EMPTY_SLOT, is_routed: false });
         }

@@ -21,7 +21,7 @@ const NEW_SESSION_SECONDS: u32 = 20;
 pub(super) struct UdpSessions {
     sessions: HashMap<Flow, Session>,
     /// The next scan finds the sessions of an earlier agent, which are not new.
-    is_inherited: bool,
+    awaits_scan_of_old_sessions: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -43,8 +43,8 @@ impl Session {
 }
 
 impl UdpSessions {
-    pub(super) fn new(is_inherited: bool) -> Self {
-        Self { is_inherited, ..Self::default() }
+    pub(super) fn new(awaits_scan_of_old_sessions: bool) -> Self {
+        Self { awaits_scan_of_old_sessions, ..Self::default() }
     }
 
     /// Replaces the known sessions with those that a scan of the flow table has found, and returns the ones to report
@@ -55,8 +55,10 @@ impl UdpSessions {
     pub(super) fn update(&mut self, records: &[Recorded], now: u32) -> Vec<Recorded> {
         // Known sessions are carried over first, so that the limit only turns away new ones.
         self.retain_scanned(records);
+        // The first scan may find an earlier agent's sessions, which `new_session` backdates. Later scans find only
+        // sessions that are really new.
         let new_session = self.new_session(now);
-        self.is_inherited = false;
+        self.awaits_scan_of_old_sessions = false;
 
         let mut reports = Vec::new();
         for &Recorded { flow, since: last_used } in records {
@@ -67,7 +69,8 @@ impl UdpSessions {
             if let Some(session) = self.sessions.get(&flow)
                 && session.should_be_reported(last_used)
             {
-                reports.push(Recorded { flow, since: session.started });
+                let start_time = session.started;
+                reports.push(Recorded { flow, since: start_time });
             }
         }
         reports
@@ -88,17 +91,20 @@ impl UdpSessions {
     /// If two hosts have the same session, a recently started one is removed. Sessions that are inherited from an
     /// earlier agent are therefore backdated, so that they do not count as recent.
     fn new_session(&self, now: u32) -> Session {
-        let age = if self.is_inherited { NEW_SESSION_SECONDS + 1 } else { 0 };
+        let age = if self.awaits_scan_of_old_sessions { NEW_SESSION_SECONDS + 1 } else { 0 };
         Session { started: now.saturating_sub(age), duplicate_reported_at: None }
     }
 
-    /// Handles a peer's report of a session for which this host may have a flow too. Returns whether the local flow
-    /// should be removed, because it only began with a datagram that belonged to the peer's session.
+    /// Handles a peer's report of a UDP session for which this host may have an entry (a flow) too. Returns whether the
+    /// local flow should be removed.
+    ///
+    /// Such a duplicate arises when a datagram of the peer's session reaches this host. Of the two copies, one gives
+    /// way if it is both recent and clearly the later one.
     pub(super) fn resolve_conflict(&mut self, reported: &Recorded, now: u32) -> bool {
         let Some(session) = self.sessions.get_mut(&reported.flow) else {
             // A local flow that no scan has seen was never reported, so the peer keeps its own and this one must go.
             // Before the first scan, however, it may be an old session of an earlier agent.
-            return !self.is_inherited;
+            return !self.awaits_scan_of_old_sessions;
         };
 
         let local_gives_way = gives_way(session.started, reported.since, now);
