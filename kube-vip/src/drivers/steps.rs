@@ -30,9 +30,10 @@ impl Driver for Addresses {
     ) -> Step<'a> {
         let Transition { view, from, to, has_programs, .. } = *transition;
 
-        // A change between expiring and permanent addresses concerns all of them, not only the new ones.
+        // Addresses are "limited" if they expire. A change of that concerns all of them, not only the new ones.
         let was_expiry_enabled = self.are_limited();
         set_address_options(self, transition);
+        // An audit compares with the kernel's state, instead of applying only the difference between the plans.
         let needs_full_comparison = transition.is_audit || self.are_limited() != was_expiry_enabled;
 
         // Adding thousands of addresses takes seconds, and the eBPF programs can balance without them. So only the
@@ -44,7 +45,8 @@ impl Driver for Addresses {
         }
 
         Box::pin(async move {
-            // `Addresses::build` is the inherent method, which compares with all of the kernel's addresses.
+            // All three calls add addresses. `Addresses::build`, the inherent method, compares with all of the
+            // kernel's. `build_from` adds only the difference between the plans.
             let report = match urgent_addresses {
                 Some(urgent_addresses) => Addresses::build(self, &urgent_addresses).await,
                 None if needs_full_comparison => Addresses::build(self, &to.addresses).await,
@@ -70,12 +72,14 @@ impl Driver for Addresses {
                 record_added(Addresses::build(self, wanted).await, outcome);
             }
 
-            // An audit compares with all of the kernel's addresses. Otherwise only the known difference is removed.
+            // An audit is a transition that compares with the kernel's state. It uses the inherent method
+            // `Addresses::retire`, which checks every address. Otherwise only the known difference is removed.
             let report = if transition.is_audit {
                 Addresses::retire(self, wanted).await
             } else {
                 self.retire_from(&transition.addresses_during_switch(), wanted).await
             };
+            // This records the errors, if there are any.
             outcome.fail(report.errors);
         })
     }
@@ -97,7 +101,7 @@ impl Driver for Addresses {
 /// Sets the address manager's options for the new plan: which foreign VIPs it takes over, whether addresses expire, and
 /// their scope.
 fn set_address_options(addresses: &mut Addresses, transition: &Transition<'_>) {
-    let Transition { config, to, has_programs, .. } = *transition;
+    let Transition { config, to: new_plan, has_programs, .. } = *transition;
 
     // Adopt or remove the VIPs that another program has left on this host.
     if config.election.fails_over() {
@@ -107,8 +111,10 @@ fn set_address_options(addresses: &mut Addresses, transition: &Transition<'_>) {
 
     // Without the eBPF programs, addresses get a limited lifetime, so that they vanish if the agent dies. But a BGP
     // graceful restart needs them to stay.
-    let must_expire = (!has_programs && !config.awaits_restart()) || to.dataplane.addresses_expire;
-    addresses.limit(must_expire);
+    let uses_graceful_restart = config.awaits_restart();
+    let has_limited_lifetime =
+        (!has_programs && !uses_graceful_restart) || new_plan.dataplane.addresses_expire;
+    addresses.limit(has_limited_lifetime);
 
     addresses.set_global_scope(config.routing.as_ref().is_some_and(|routing| routing.global_scope));
 }
@@ -160,18 +166,19 @@ impl Transition<'_> {
     }
 }
 
-/// Whether `address` is a configured VIP, and `link` is a device to which it may be assigned: its tunnel, its
-/// interface, or a device that is configured for it.
+/// Whether `address` is a configured VIP, and `link` is a device to which it may be assigned: its tunnel, the uplink
+/// that carries its traffic, or a device such as `lo` that is configured to hold it.
 fn is_vip_link(config: &Config, link: &str, address: &IpAddr) -> bool {
     let Some(vip) = config.vips.get(address) else { return false };
     if config.tunnel(address).is_some_and(|tunnel| tunnel.name == link) {
         return true;
     }
 
-    // `holding` says on which device the VIP's owner assigns the address.
-    match vip.holding {
+    let assigned_to = vip.holding;
+    match assigned_to {
         Holding::Nowhere => false,
         Holding::Device(name) if name == link => true,
+        // The uplink counts even if another device holds the VIP, since another program may have left it there.
         Holding::Device(_) | Holding::Interface => {
             config.interface_of(address).is_some_and(|name| name == link)
         }
@@ -226,10 +233,11 @@ impl Driver for dataplane::Driver {
 
     /// Applies the new plan to the data plane, and leaves in `outcome` what the later drivers need.
     ///
-    /// That is the interfaces on which the balancer runs at TC ingress, and a snapshot of the eBPF maps if they may
-    /// have changed and flows are replicated to other hosts (`has_peers`).
+    /// They need to know the interfaces on which the balancer runs at TC ingress. If flows are replicated to other
+    /// hosts (`has_peers`), they also need a snapshot of the eBPF maps after each change.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         let Transition { config, from, to, has_peers, is_retry, is_audit, .. } = *transition;
+        // An audit makes `apply` check the kernel's state too, such as whether the programs are still attached.
         if is_audit {
             self.audit();
         }
@@ -241,6 +249,7 @@ impl Driver for dataplane::Driver {
         match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
             Ok(changes) => {
                 let may_have_changed_maps = is_retry || changes != Changes::default();
+                // The snapshot is built from the plan too, so a changed plan needs one even if no map was written.
                 let needs_snapshot =
                     has_peers && (may_have_changed_maps || from.dataplane != to.dataplane);
                 if needs_snapshot {

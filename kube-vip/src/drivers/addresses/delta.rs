@@ -15,13 +15,15 @@ use crate::plan::HeldAddress;
 impl Addresses {
     /// Adds the addresses that are in `to` but not in `from`, which is assumed to be configured already.
     ///
-    /// Unlike [`build`](Self::build), this normally avoids listing all of the kernel's addresses.
+    /// Unlike [`build`](Self::build), which adds all missing addresses, this normally avoids listing all of the
+    /// kernel's addresses.
     pub async fn build_from(
         &mut self,
         from: &CowSet<HeldAddress>,
         to: &CowSet<HeldAddress>,
     ) -> Report {
         let mut added = Vec::new();
+        // `add_new` gives up with `None` if there are many addresses, or anything unexpected happens.
         let is_complete = self.add_new(from, to, &mut added).await.is_some();
         if !is_complete {
             // Fall back to comparing with a full dump of the kernel's addresses.
@@ -30,7 +32,7 @@ impl Addresses {
             return report;
         }
 
-        // Keep reporting the desired addresses that another program had configured before.
+        // An address is foreign if another program had configured it. Report those that are still desired.
         self.foreign.retain(|address| to.contains(address));
         Report { added, foreign: self.foreign.iter().cloned().collect(), ..Report::default() }
     }

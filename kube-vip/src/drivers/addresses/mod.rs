@@ -108,6 +108,7 @@ impl Addresses {
     /// The addresses are tagged with a number derived from `instance`, which tells several agents on one host apart. So
     /// it must stay the same across restarts.
     pub fn new(instance: &str) -> Self {
+        // Without a sender, no shutdown is ever signalled. `end_with` sets the real channel.
         let (_, shutdown) = watch::channel(None);
         Self {
             tag: tag(instance),
@@ -116,9 +117,11 @@ impl Addresses {
             global_scope: false,
             own_addresses: BTreeMap::new(),
             foreign: BTreeSet::new(),
+            // This gets the time of each finished batch of changes, to show that the agent is not stuck.
             progress: watch::Sender::new(Instant::now()),
             shutdown,
-            is_floating: Box::new(|_, _| false),
+            // No address of another program is taken for a VIP that moves between hosts, until `take_over` is called.
+            is_floating: Box::new(|_interface, _address| false),
         }
     }
 
@@ -160,7 +163,7 @@ impl Addresses {
     /// Adds missing addresses, and repairs ours if their attributes have changed.
     pub async fn build(&mut self, desired: &CowSet<HeldAddress>) -> Report {
         let mut report = Report::default();
-        if let Err(error) = self.try_build(desired, &mut report).await {
+        if let Err(error) = self.add_or_renew(desired, &mut report).await {
             report.errors.push(error.into());
         }
         report
@@ -178,10 +181,11 @@ impl Addresses {
         }
 
         let mut report = Report::default();
-        match self.try_build(desired, &mut report).await {
+        match self.add_or_renew(desired, &mut report).await {
             Ok(shortest_lifetime) if report.errors.is_empty() => {
                 let spare_seconds = shortest_lifetime.saturating_sub(REFRESH_THRESHOLD);
-                // Count from the last tick of the agent's timer. A time just after a tick would wait for the next one.
+                // This function runs only at the ticks of the agent's timer. Counting from the last tick makes the
+                // refresh due on a tick. If it were due just after one, it would run a whole tick late.
                 let last_tick = beat::floor(start);
                 self.next_refresh = last_tick + Duration::from_secs(spare_seconds.into());
             }
@@ -217,7 +221,7 @@ impl Addresses {
     /// `report`.
     ///
     /// Returns the shortest remaining lifetime of our unchanged addresses in seconds, at most [`LIFETIME`].
-    async fn try_build(
+    async fn add_or_renew(
         &mut self,
         desired: &CowSet<HeldAddress>,
         report: &mut Report,
@@ -225,11 +229,13 @@ impl Addresses {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
         let present = index_entries(&entries);
-        let vip_first = self.interfaces_with_vip_first(&entries);
+        // The kubelet takes an interface's first address for the node's. A VIP in that place must be added again.
+        let misordered_interfaces = self.interfaces_with_vip_first(&entries);
         let (additions, shortest_lifetime) =
-            self.find_additions(desired, &present, &vip_first, report);
+            self.find_additions(desired, &present, &misordered_interfaces, report);
 
         let added = self.add_all(&requests, &additions, report).await;
+        // `foreign` remembers the desired addresses that another program has configured. Drop the outdated ones.
         self.foreign.retain(|address| desired.contains(address));
         if !added.is_empty() {
             let entries_afterwards = list(&requests).await?;
@@ -239,15 +245,17 @@ impl Addresses {
     }
 
     /// Compares the `desired` addresses with those that are `present` in the kernel. Returns the addresses to add or
-    /// replace, and the shortest remaining lifetime, in seconds, of ours that need no change.
+    /// replace. Also returns the shortest remaining lifetime, in seconds, among our addresses that stay as they are.
     ///
-    /// Missing interfaces, and addresses that belong to another program, go into `report`. `vip_first` holds the
-    /// interfaces that list a VIP before the node's own address; their VIPs are replaced even if they are up to date.
+    /// Missing interfaces, and addresses that belong to another program, go into `report`.
+    ///
+    /// `misordered_interfaces` list a VIP first, which the kubelet would take for the node's own address. Their VIPs
+    /// are replaced even if they are up to date, which moves them to the end.
     fn find_additions<'a>(
         &mut self,
         desired: &'a CowSet<HeldAddress>,
         present: &AddressIndex<'a>,
-        vip_first: &BTreeSet<u32>,
+        misordered_interfaces: &BTreeSet<u32>,
         report: &mut Report,
     ) -> (Vec<Addition<'a>>, u32) {
         let mut additions = Vec::new();
@@ -270,7 +278,7 @@ impl Addresses {
                 continue;
             };
 
-            let is_vip_first = vip_first.contains(&index);
+            let is_vip_first = misordered_interfaces.contains(&index);
             if self.is_orphaned_vip(name, existing) {
                 info!(address = %wanted.address, interface = name, "adopted a VIP left by another program");
                 additions.push(Addition::replace(wanted, existing, is_vip_first));
@@ -394,8 +402,10 @@ impl Addresses {
 
         for entry in entries {
             let is_ours = self.owns(entry);
-            let may_be_vip = is_ours || entry.is_unmarked_host();
-            if !may_be_vip {
+            // This cheap test saves looking up the interface's name. A VIP that another program has left behind is a
+            // /32 or /128 without a metric or protocol.
+            let may_be_orphaned_vip = entry.is_unmarked_host();
+            if !is_ours && !may_be_orphaned_vip {
                 continue;
             }
 

@@ -43,7 +43,7 @@ pub(crate) struct Conntrack {
     /// The UDP ports that have recently entered a Service's status.
     newly_published_ports: Schedule,
     /// When each new UDP port of a Service appeared, until its entries are compared with its endpoints.
-    unchecked_udp_ports: BTreeMap<SocketAddr, Instant>,
+    udp_ports_awaiting_endpoints: BTreeMap<SocketAddr, Instant>,
     /// When each TCP port has left the proxy.
     formerly_proxied_ports: BTreeMap<SocketAddr, Instant>,
     sweep: Option<JoinHandle<()>>,
@@ -52,15 +52,16 @@ pub(crate) struct Conntrack {
 }
 
 impl Driver for Conntrack {
-    /// Deletes the conntrack entries that a new plan makes stale, at the moment when it takes effect.
+    /// Deletes the conntrack entries that a new plan makes stale, at the moment when it takes effect. Those are the
+    /// entries of new VIPs with `flush-conntrack`, and of ports that move to the service proxy (kube-proxy).
     ///
-    /// Also records the ports that move to or from the service proxy (kube-proxy), whose entries `tick` deletes later,
-    /// and the VIPs that this host gives up.
+    /// Also records the ports whose entries `tick` deletes later: new UDP ports, and ports that move to or from the
+    /// proxy. Finally records the VIPs that this host gives up.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         self.flush_new_addresses(transition, outcome);
         self.record_new_udp_ports(transition);
         self.record_formerly_proxied_ports(transition);
-        self.sweep_ports_handed_to_proxy(transition);
+        self.delete_entries_of_ports_handed_to_proxy(transition);
 
         for released in transition.from.addresses.difference(&transition.to.addresses) {
             self.released_addresses.insert(released.address, Instant::now());
@@ -80,9 +81,10 @@ impl Driver for Conntrack {
     /// Runs once a second. Unless a sweep of the conntrack table is still running, it starts at most one in the
     /// background, which deletes stale entries.
     ///
-    /// The ports that have come to the service proxy (kube-proxy) take precedence over those that have left it.
+    /// Ports that the service proxy (kube-proxy) has begun to serve are swept first. Ports that it has stopped serving
+    /// wait for a tick without such a sweep. Outdated records of VIPs and ports are dropped too.
     fn tick(&mut self, desired: &Desired) -> Step<'_> {
-        // A host that regains an address after this time counts as a new owner.
+        // Forget the VIPs that this host gave up a while ago. If it regains one, it counts as a new owner.
         self.released_addresses.retain(|_, released_at| released_at.elapsed() < RETURN_TIME);
         if self.sweep.as_ref().is_some_and(|sweep| !sweep.is_finished()) {
             return done();
@@ -94,8 +96,10 @@ impl Driver for Conntrack {
             self.sweep = Some(sweep);
         }
 
-        // Stop waiting for the endpoints of a new UDP port. The proxy cleans up by itself when the port gets some.
-        self.unchecked_udp_ports.retain(|_, appeared_at| appeared_at.elapsed() < ENDPOINTS_TIMEOUT);
+        // A new UDP port is swept once its endpoints are known. Give up if it gets none for long, since the proxy
+        // cleans up by itself when they appear.
+        self.udp_ports_awaiting_endpoints
+            .retain(|_, appeared_at| appeared_at.elapsed() < ENDPOINTS_TIMEOUT);
         done()
     }
 }
@@ -109,17 +113,18 @@ impl Conntrack {
     /// Stores the current Services, and schedules conntrack sweeps for the UDP ports that are new in their statuses.
     ///
     /// The service proxy (kube-proxy) starts to serve an address when it appears in a status, but deletes no conntrack
-    /// entries at that point.
+    /// entries at that point. A client that was already sending would stay untranslated, or stay with a Pod that is
+    /// gone.
     pub(crate) fn update_services(&mut self, services: Services) {
         let is_first_list = self.services.is_none();
         let before = self.services.take().unwrap_or_default();
 
         for port in newly_published_udp_ports(&before, &services) {
             self.newly_published_ports.add(port);
-            // The port's entries are also compared with its endpoints, unless it only seems new because the agent has
-            // just started.
+            // Also queue the port for a later sweep, which deletes its entries that lead to no current endpoint. In the
+            // first list, ports only seem new because the agent has just started.
             if !is_first_list {
-                self.unchecked_udp_ports.insert(port, Instant::now());
+                self.udp_ports_awaiting_endpoints.insert(port, Instant::now());
             }
         }
         self.services = Some(services);
@@ -128,7 +133,7 @@ impl Conntrack {
     /// Deletes the conntrack entries without NAT of the ports that the new plan hands to the service proxy
     /// (kube-proxy), and schedules further sweeps for them. Such an entry would keep the proxy's rules from translating
     /// its client.
-    fn sweep_ports_handed_to_proxy(&mut self, transition: &Transition<'_>) {
+    fn delete_entries_of_ports_handed_to_proxy(&mut self, transition: &Transition<'_>) {
         let ports = ports_handed_to_proxy(transition);
         if !ports.is_empty() {
             block_in_place(|| sweeps::delete_untranslated(&ports));
@@ -142,13 +147,15 @@ impl Conntrack {
     /// Advances the schedules of the ports that are new to the service proxy (kube-proxy) by a second, and spawns a
     /// task that deletes the stale conntrack entries of those that are due. Returns `None` if no port is due.
     ///
-    /// Newly proxied and newly published ports are due several times. A new UDP port is compared with its endpoints
-    /// only once.
+    /// A port is newly proxied if this host has begun to leave its clients to the proxy, and newly published if it has
+    /// appeared in a Service's status. Their entries without NAT are deleted several times, because the proxy may still
+    /// be writing its rules. The entries that lead from a new UDP port to a former Pod are deleted once, when its
+    /// endpoints are known.
     fn start_sweep_of_new_ports(&mut self, dataplane: &DataPlane) -> Option<JoinHandle<()>> {
         let proxied_ports = self.newly_proxied_ports.advance();
         let mut published_ports = self.newly_published_ports.advance();
         published_ports.retain(|port| self.loses_untranslated_flows(*port, dataplane));
-        let endpoints_by_port = self.take_endpoints_of_unchecked_ports();
+        let endpoints_by_port = self.take_endpoints_of_new_udp_ports();
         if proxied_ports.is_empty() && published_ports.is_empty() && endpoints_by_port.is_empty() {
             return None;
         }
@@ -200,14 +207,14 @@ impl Conntrack {
     }
 
     /// Returns the endpoints of the new UDP ports whose conntrack entries have yet to be compared with them, and
-    /// removes those ports from `unchecked_udp_ports`.
+    /// removes those ports from `udp_ports_awaiting_endpoints`.
     ///
     /// A port without endpoints stays there, because its EndpointSlices may not have been read yet.
-    fn take_endpoints_of_unchecked_ports(&mut self) -> BTreeMap<SocketAddr, BTreeSet<SocketAddr>> {
+    fn take_endpoints_of_new_udp_ports(&mut self) -> BTreeMap<SocketAddr, BTreeSet<SocketAddr>> {
         let mut by_port = BTreeMap::new();
         let Some(ports) = &self.ports else { return by_port };
 
-        for port in self.unchecked_udp_ports.keys() {
+        for port in self.udp_ports_awaiting_endpoints.keys() {
             let Some(balancer) = ports.get(&(port.ip(), port.port(), Protocol::Udp)) else {
                 continue;
             };
@@ -221,7 +228,7 @@ impl Conntrack {
             }
         }
 
-        self.unchecked_udp_ports.retain(|port, _| !by_port.contains_key(port));
+        self.udp_ports_awaiting_endpoints.retain(|port, _| !by_port.contains_key(port));
         by_port
     }
 
@@ -287,9 +294,9 @@ impl Conntrack {
         let is_first_plan = self.ports.is_none();
         let old_ports = self.ports.replace(new_ports.clone()).unwrap_or_default();
 
-        // The proxy serves this node's own UDP clients even at a port that the eBPF programs balance. The first plan is
-        // exempt: its ports only seem new because the agent has just started, and its endpoints may come from an
-        // outdated file.
+        // The proxy serves this node's own UDP clients even at a port that the eBPF programs balance. Without the
+        // programs, it serves all clients. The first plan is exempt: its ports only seem new because the agent has just
+        // started, and its endpoints may come from an outdated file.
         let may_have_proxy = transition.view.has_service_proxy || !transition.has_programs;
         let sweeps_local_clients = may_have_proxy && !is_first_plan;
 
@@ -301,15 +308,17 @@ impl Conntrack {
             }
 
             let port = SocketAddr::new(address, number);
+            // The first list gets the entries deleted that lead to former Pods, and the second those without NAT.
             if sweeps_local_clients {
-                self.unchecked_udp_ports.insert(port, Instant::now());
+                self.udp_ports_awaiting_endpoints.insert(port, Instant::now());
             }
             if is_proxied(transition, port) {
                 self.newly_proxied_ports.add(port);
             }
         }
 
-        // A local Pod's flow without NAT has reached the address's former owner so far. This host would refuse it.
+        // A local Pod may have a flow without NAT to an address that this host has just taken over. That worked while
+        // another host had the address, but this host would refuse it. So those entries are deleted too.
         for port in udp_ports_taken_over(transition) {
             if sweeps_local_clients || is_proxied(transition, port) {
                 self.newly_proxied_ports.add(port);
@@ -324,12 +333,14 @@ fn should_flush_flow(
     flushed_vips: &[IpAddr],
     transition: &Transition<'_>,
 ) -> bool {
+    // `addresses` has the source and destination before NAT, and then those of the reply.
     let [original_source, ..] = flow.addresses;
     let original_destination = flow.target;
+    let destination_after_nat = flow.server;
 
-    // The service proxy (kube-proxy) translates the flows of its own node's clients whichever host has the VIP. So
-    // their entries stay valid when the VIP moves.
-    let is_translated = flow.server != original_destination;
+    // For a client on this node, the local service proxy (kube-proxy) translates the VIP to a Pod. That does not depend
+    // on which host has the VIP, so the entry stays valid when the VIP moves.
+    let is_translated = destination_after_nat != original_destination;
     if is_translated
         && flushed_vips.contains(&original_destination.ip())
         && transition.to.dataplane.is_local_client(original_source)

@@ -36,7 +36,8 @@ pub(super) fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
 
 /// Deletes the UDP conntrack entries to `ports` that have neither destination NAT nor a reply.
 ///
-/// The filter rules of the service proxy (kube-proxy) see such a flow as new for as long as its client keeps sending.
+/// Such a flow stays untranslated for as long as its client keeps sending. The filter rules of the service proxy
+/// (kube-proxy) see it as new, and may drop it. Without the entry, the next datagram is translated to a Pod.
 pub(super) fn delete_unanswered_datagrams(ports: &BTreeSet<SocketAddr>) {
     if ports.is_empty() {
         return;

@@ -50,7 +50,9 @@ impl<'a> Attempts<'a> {
 
         loop {
             let reservation = selector.assign(client, &self.failed_servers).await?;
-            // With session affinity, a client is bound to its server only once a connection has succeeded.
+            // With session affinity, a client that has not reached its server yet is new, and may move to another.
+            // Another connection of the client can change that, so it is checked for each attempt. `prepare_retry`
+            // reads it too.
             self.is_new_client =
                 self.settings.remembers_client_servers() && selector.is_new_client(client);
 
@@ -94,7 +96,7 @@ impl<'a> Attempts<'a> {
         failure: End,
         started: Instant,
     ) -> Result<(), End> {
-        // Session affinity does not bind a client to a server that it has never reached, so assign it to another.
+        // A new client has session affinity, but has never reached its server. It is not bound yet, so it moves on.
         if self.is_new_client {
             self.session.selector.move_new_client(self.client(), &server);
         }
@@ -105,10 +107,11 @@ impl<'a> Attempts<'a> {
         };
         let changes_server = self.should_change_server(max_retries);
 
-        // A refusal costs no time, so going on to the next server does not count as a retry, unless the client is bound
-        // to its server (sticky).
-        let was_refused = failure != End::ConnectTimeout;
-        let is_free_attempt = changes_server && was_refused && !self.is_sticky();
+        // A failure such as a refusal costs no time, so going on to the next server does not count as a retry, unless
+        // the client is bound to its server (sticky).
+        let failed_without_timeout = failure != End::ConnectTimeout;
+        let is_free_attempt = changes_server && failed_without_timeout && !self.is_sticky();
+        // `retries: 0` forbids any further attempt, even a free one.
         if is_free_attempt && max_retries > 0 {
             return Ok(());
         }

@@ -125,6 +125,7 @@ impl Listener {
         socket.set_tcp_nodelay(true)?;
         enable_keepalive(&SockRef::from(&socket));
 
+        // `poll` registers the socket with the current runtime, which must be that of `thread`.
         let _in_runtime = thread.enter();
         let socket: Arc<AsyncFd<Socket>> = Arc::new(poll(socket)?);
         let task = thread.spawn(serve(Arc::clone(&socket), address, Arc::clone(&self.shared)));

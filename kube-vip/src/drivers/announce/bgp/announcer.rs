@@ -74,8 +74,8 @@ impl BgpAnnouncer {
 
     /// Updates the routes that the sessions should announce to match the plan, `routing`.
     ///
-    /// A drained host starts to withdraw its routes gracefully. Any other host announces the plan's routes while the
-    /// agent's state has converged, and none otherwise.
+    /// A drained host starts to withdraw its routes gracefully. Any other host announces the plan's routes while it has
+    /// `converged`, and none otherwise. Converged means that it forwards packets as the other hosts do.
     fn update_routes(&self, desired_routes: &mut DesiredRoutes, routing: &Routing) {
         if routing.drained {
             desired_routes.drain();
@@ -88,10 +88,12 @@ impl BgpAnnouncer {
             return;
         }
 
-        let routes = if routing.converged { Arc::clone(&routing.bgp) } else { Arc::default() };
+        let planned_routes = &routing.bgp;
+        let routes = if routing.converged { Arc::clone(planned_routes) } else { Arc::default() };
         *desired_routes = DesiredRoutes {
             routes: Some(routes),
             rules: self.options.rules.clone(),
+            // An address's reach includes the aggregate routes that cover it.
             reaches: self.options.reaches(),
             drained_at: None,
         };

@@ -39,14 +39,17 @@ impl Tracker {
     pub(super) async fn refresh(&mut self) {
         // The addresses are known to be unchanged only if the netlink subscription exists and has no event.
         let is_unchanged = self.events.as_mut().is_some_and(|events| events.try_next().is_none());
-        // While the connection's own address is missing, keep looking, to tell a brief absence from its removal.
+        // While the connection's own address is missing, keep looking, to tell a brief absence from its removal. The
+        // count is `None` if that address has never been seen on an interface.
         let is_local_missing = self.times_local_missing.is_some_and(|times| times > 0);
         if is_unchanged && !is_local_missing {
             return;
         }
 
-        // Subscribe before listing, so that no change falls between the two.
+        // Without a subscription, the next call lists the addresses again if this one fails or is cancelled.
         self.events = None;
+
+        // Subscribe before listing, so that no change falls between the two.
         let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
         let events = Events::open(&groups, EVENT_BUFFER).ok();
         match list_addresses().await {

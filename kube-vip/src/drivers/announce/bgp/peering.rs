@@ -101,7 +101,8 @@ struct RouterRoutes {
 
 impl RouterRoutes {
     /// Tells the BGP session which routes to announce: none if the agent is stalled or a drain has ended, and otherwise
-    /// all. During a drain they carry the `GRACEFUL_SHUTDOWN` community.
+    /// all, along with their aggregates (shorter prefixes that cover them). During a drain they carry the
+    /// `GRACEFUL_SHUTDOWN` community.
     ///
     /// Returns the time at which they must be withdrawn, if that is still to come.
     fn offer(&self, session: &mut Session, is_stalled: bool, now: Instant) -> Option<Instant> {
@@ -110,8 +111,8 @@ impl RouterRoutes {
             return None;
         }
 
-        let offer =
-            Offer { routes: Arc::clone(&self.routes), shutting_down: self.withdraw_at.is_some() };
+        let is_draining = self.withdraw_at.is_some();
+        let offer = Offer { routes: Arc::clone(&self.routes), shutting_down: is_draining };
         session.offer_with(offer, Arc::clone(&self.aggregates));
         self.withdraw_at
     }
@@ -628,7 +629,8 @@ impl Task {
         self.desired_routes.borrow_and_update().for_router(&self.peering.router)
     }
 
-    /// Gives the BGP session the routes to announce, once they are known. Returns when to call this again, if at all.
+    /// Gives the BGP session the routes to announce, once they are known. While the agent is stalled, the session gets
+    /// none. The result is the time at which to call this again, if any.
     ///
     /// A new connection first waits for BFD to come up, until its `bfd_deadline`. Without BFD, the router would keep a
     /// dead host's routes for the whole hold time.

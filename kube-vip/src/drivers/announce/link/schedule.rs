@@ -68,13 +68,13 @@ pub(super) struct Schedule {
     serial: u32,
     round: usize,
     failures: u32,
-    sends_all_forms: bool,
+    sends_request_and_reply: bool,
 }
 
 impl Schedule {
     /// The first round is due at once.
     pub(super) fn new(now: Instant, serial: u32) -> Self {
-        Self { started: now, serial, round: 0, failures: 0, sends_all_forms: false }
+        Self { started: now, serial, round: 0, failures: 0, sends_request_and_reply: false }
     }
 
     /// Whether the initial burst is over, and no retry is pending.
@@ -87,7 +87,7 @@ impl Schedule {
     /// All are sent during the initial burst, after a failure, and to defend the address. Otherwise they take turns, as
     /// with Go kube-vip.
     pub(super) fn select_frames<'a, T>(&self, forms: &'a [T]) -> &'a [T] {
-        if !self.is_periodic() || self.sends_all_forms {
+        if !self.is_periodic() || self.sends_request_and_reply {
             return forms;
         }
         let index = self.round % forms.len();
@@ -97,13 +97,13 @@ impl Schedule {
     /// Makes the next announcement send both forms of gratuitous ARP, request and reply, instead of alternating them.
     /// This defends the address against another host's claim.
     pub(super) fn defend(&mut self) {
-        self.sends_all_forms = true;
+        self.sends_request_and_reply = true;
     }
 
     /// Records that the address was announced, and returns when to announce it again.
     ///
-    /// A new address is repeated quickly at first, at the times in [`BURST`], and then at a fixed period. Rounds missed
-    /// by a suspended or busy host are skipped.
+    /// The announcement of a new address is repeated quickly at first, at the times in [`BURST`], and then at a fixed
+    /// period. Rounds missed by a suspended or busy host are skipped.
     pub(super) fn record_success(&mut self, now: Instant, cadence: Cadence) -> Instant {
         // The link was down for a while, so restart the burst for the neighbours that missed it.
         let has_failed_repeatedly = self.failures > 1;
@@ -111,11 +111,13 @@ impl Schedule {
             *self = Self::new(now, self.serial);
         }
         self.failures = 0;
-        self.sends_all_forms = false;
+        // A defence of the address sends both kinds of gratuitous ARP, but only once.
+        self.sends_request_and_reply = false;
 
         let is_burst_over = self.round >= BURST.len();
         if is_burst_over {
             self.round += 1;
+            // The period is one `interval` for each group of addresses, because the groups take turns.
             return now + cadence.period();
         }
 
@@ -127,7 +129,7 @@ impl Schedule {
         }
 
         // The burst ends here. To limit broadcasts, many addresses are divided into groups that take turns, so each
-        // group starts its periodic rounds in a different interval.
+        // group starts its periodic rounds in a different interval. The address's serial number selects its group.
         self.round = BURST.len();
         let group = self.serial % cadence.groups;
         now + cadence.interval * (1 + group)

@@ -66,8 +66,10 @@ impl TableAnnouncer {
         let writer = Writer {
             previous_agents_routes: ledger.keys().clone(),
             ledger,
+            // The option `cleans` asks to remove other programs' stale routes once, at startup.
             is_cleanup_pending: table.cleans,
             table,
+            // A realm is a route tag. Rewrites alternate between two, because the kernel reports only changed routes.
             realm: FIRST_REALM,
         };
 
@@ -193,6 +195,7 @@ impl Writer {
             let rewrites_all = next_rewrite.is_some_and(|time| time <= now);
             if rewrites_all {
                 next_rewrite = self.table.reassert.map(|period| now + period);
+                // The kernel tells routing daemons of a rewritten route only if it differs, so change its tag (realm).
                 self.switch_realm();
             }
 
@@ -254,8 +257,9 @@ impl Writer {
 
         let (missing, mut errors) = self.find_missing(&present, wanted, rewrites_all);
 
-        self.release_previous_agents_routes(wanted, is_grace_over);
+        self.stop_protecting_previous_agents_routes(wanted, is_grace_over);
         // If configured, leftover routes of other programs are removed too, but only once, after the grace period.
+        // `take` clears the flag, and runs only once that period is over.
         let removes_unrecorded = is_grace_over && std::mem::take(&mut self.is_cleanup_pending);
         let stale = self.find_stale(present, wanted, removes_unrecorded);
 
@@ -266,7 +270,8 @@ impl Writer {
         let stale_keys = stale.iter().map(|route| route.key);
         self.ledger.set(remaining.iter().copied().chain(stale_keys).collect());
 
-        // A changed realm makes the kernel report a rewritten route to routing daemons.
+        // For a rewrite, the caller has changed the realm, which is a route tag. The kernel then reports the route as
+        // changed, so that routing daemons see it again.
         let realm = rewrites_all.then_some(self.realm);
         errors.extend(add_routes(&requests, &missing, realm).await);
 
@@ -286,7 +291,7 @@ impl Writer {
 
     /// Stops protecting a previous agent's routes from removal: those that this agent adopts because it wants them too,
     /// and all of them once the grace period after the start is over.
-    fn release_previous_agents_routes(
+    fn stop_protecting_previous_agents_routes(
         &mut self,
         wanted: &BTreeMap<Key, Route>,
         is_grace_over: bool,

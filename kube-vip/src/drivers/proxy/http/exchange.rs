@@ -41,7 +41,7 @@ pub(super) struct Exchange {
     own_pool: OnceLock<Arc<Pool>>,
     /// The client uses authentication that is bound to one backend connection, such as NTLM.
     has_connection_auth: AtomicBool,
-    has_answered: AtomicBool,
+    has_answered_client: AtomicBool,
     tunnel: Mutex<Option<Box<Tunnel>>>,
 }
 
@@ -55,18 +55,18 @@ pub(super) enum ProxyError {
     #[error("failed to connect to any backend")]
     Unreachable(End),
     #[error("the backend sent no valid response")]
-    Broken,
+    InvalidResponse,
     /// The client gets no answer either, and so knows that it may retry (RFC 9112 §9.3.1).
     #[error("the backend closed an idle connection")]
-    Stale,
+    IdleConnectionClosed,
     #[error("backend timeout: no response")]
     Timeout,
     #[error("client timeout: the request's body is incomplete")]
     UploadTimeout,
     #[error("{0}")]
-    Refused(&'static str),
+    BadRequest(&'static str),
     #[error("unsupported transfer coding: expected chunked")]
-    Coding,
+    UnsupportedTransferCoding,
 }
 
 /// A backend's response, and what stays in use until its end.
@@ -96,30 +96,34 @@ impl SendFailure {
 }
 
 impl ProxyError {
+    /// Returns the status of the error page that the client gets.
+    ///
+    /// The two HTTP modes differ for an unreachable backend: `type: http` (`Gateway`) sends 502, and `mode: http` 503.
     fn status(&self, mode: Mode) -> StatusCode {
         match self {
             Self::Unreachable(_) if mode == Mode::Gateway => StatusCode::BAD_GATEWAY,
             Self::NoBackend | Self::QueueTimeout | Self::Unreachable(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Self::Broken | Self::Stale => StatusCode::BAD_GATEWAY,
+            Self::InvalidResponse | Self::IdleConnectionClosed => StatusCode::BAD_GATEWAY,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
             Self::UploadTimeout => StatusCode::REQUEST_TIMEOUT,
-            Self::Refused(_) => StatusCode::BAD_REQUEST,
-            Self::Coding => StatusCode::NOT_IMPLEMENTED,
+            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+            Self::UnsupportedTransferCoding => StatusCode::NOT_IMPLEMENTED,
         }
     }
 
-    fn end(&self) -> End {
+    /// Returns how the request has ended, for the access log.
+    fn termination_reason(&self) -> End {
         match self {
             Self::NoBackend => End::NoServer,
             Self::QueueTimeout => End::QueueTimeout,
             Self::Unreachable(end) => *end,
-            Self::Broken => End::BadResponse,
-            Self::Stale => End::ServerClosed,
+            Self::InvalidResponse => End::BadResponse,
+            Self::IdleConnectionClosed => End::ServerClosed,
             Self::Timeout => End::ServerTimeout,
             Self::UploadTimeout => End::ClientTimeout,
-            Self::Refused(_) | Self::Coding => End::BadRequest,
+            Self::BadRequest(_) | Self::UnsupportedTransferCoding => End::BadRequest,
         }
     }
 }
@@ -143,7 +147,7 @@ impl Exchange {
             shared_pool,
             own_pool: OnceLock::new(),
             has_connection_auth: AtomicBool::new(false),
-            has_answered: AtomicBool::new(false),
+            has_answered_client: AtomicBool::new(false),
             tunnel: Mutex::new(None),
         }
     }
@@ -171,7 +175,7 @@ impl Exchange {
             Ok(response) => response,
             Err(error) => self.error_response(error, &settings, record_slot)?,
         };
-        self.has_answered.store(true, Ordering::Relaxed);
+        self.has_answered_client.store(true, Ordering::Relaxed);
 
         if self.should_close_after_response() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -190,8 +194,8 @@ impl Exchange {
 
     /// Builds the proxy's error page for a failed request, and counts and logs the failure.
     ///
-    /// For [`ProxyError::Stale`], where the backend had closed a reused connection, the error is returned instead. That
-    /// closes the client's connection without an answer, which tells it that it may retry.
+    /// For [`ProxyError::IdleConnectionClosed`], where the backend had closed a reused connection, the error is
+    /// returned instead. That closes the client's connection without an answer, which tells it that it may retry.
     fn error_response(
         &self,
         error: ProxyError,
@@ -201,13 +205,13 @@ impl Exchange {
         tracing::debug!(client = %self.session.client.address, proxy = %settings.name, %error, "request failed");
 
         // A malformed request is the client's fault, and does not count as a failure of the load balancer.
-        if error.end() != End::BadRequest {
+        if error.termination_reason() != End::BadRequest {
             self.session.traffic().failed.fetch_add(1, Ordering::Relaxed);
         }
         if let Some(record) = &mut record {
-            record.end = error.end();
+            record.end = error.termination_reason();
         }
-        if matches!(error, ProxyError::Stale) {
+        if matches!(error, ProxyError::IdleConnectionClosed) {
             return Err(error);
         }
 
@@ -231,8 +235,8 @@ impl Exchange {
         response.map(|body| ResponseBody::new(Either::Right(body), &self.activity, record, None))
     }
 
-    /// Validates, rewrites and forwards a request, and returns the backend's response. In gateway mode, the proxy
-    /// itself answers a request whose `Max-Forwards` has run out.
+    /// Validates, rewrites and forwards a request, and returns the backend's response. In gateway mode, which addresses
+    /// each request to a backend's URL, the proxy itself answers a request whose `Max-Forwards` has run out.
     ///
     /// `record_slot` must hold the request's access log record. On success, the response or its tunnel takes that out.
     /// On failure it stays, for the caller's error page.
@@ -242,6 +246,7 @@ impl Exchange {
         settings: &Settings,
         record_slot: &mut Option<Record>,
     ) -> Result<Response<ResponseBody>, ProxyError> {
+        // The caller always fills the slot. This error only avoids a panic.
         let Some(record) = record_slot else { return Err(ProxyError::NoBackend) };
         request::check(&request, settings.mode)?;
         if settings.mode == Mode::Gateway
@@ -251,9 +256,11 @@ impl Exchange {
             return Ok(self.own_response(response, record_slot.take()));
         }
 
-        let continue_received = continue_signal(&request, settings.mode);
+        // If the client expects `100 Continue`, this signal holds back the body until the backend has sent that.
+        let continue_notify = continue_signal(&request, settings.mode);
         // The backend's interim (1xx) responses reach the client for as long as this guard lives.
-        let _interim_guard = self.interim.forward_for(&mut request, continue_received.clone());
+        let _interim_guard =
+            self.interim.forward_interim_responses(&mut request, continue_notify.clone());
 
         // With an upgrade or CONNECT, the client asks to turn its connection into a tunnel.
         let upgrade_protocol = headers::upgrade_protocol(request.headers());
@@ -263,14 +270,14 @@ impl Exchange {
 
         let (mut parts, body) = request.into_parts();
         self.rewrite_request_headers(&mut parts, upgrade_protocol, settings);
-        let body = RequestBody::new(body, &self.activity, continue_received);
+        let body = RequestBody::new(body, &self.activity, continue_notify);
         let (mut response, connection, reservation) =
             self.forward(parts, body, settings, record).await?;
 
         let is_tunnel = opens_tunnel(response.status(), is_connect);
         let is_unrequested_tunnel = is_tunnel && !asks_for_tunnel;
         if is_unrequested_tunnel || !request::has_supported_transfer_coding(response.headers()) {
-            return Err(ProxyError::Broken);
+            return Err(ProxyError::InvalidResponse);
         }
         record.answered(response.status());
         rewrite_response(&mut response, settings.mode);
@@ -282,6 +289,7 @@ impl Exchange {
         }
 
         // The body keeps the record, the backend's connection and the reserved place on the server until it ends.
+        // `Left` marks a backend's body, as opposed to one that the proxy has made.
         let record = record_slot.take();
         let upstream = Some((connection, reservation));
         let (head, body) = response.into_parts();
@@ -303,6 +311,7 @@ impl Exchange {
         // A response that opens a tunnel must not have this header (RFC 9110 §8.6), and hyper enforces that.
         response.headers_mut().remove(header::CONTENT_LENGTH);
 
+        // The caller always passes a record, even if access logging is off.
         if let Some(record) = record {
             let server = hyper::upgrade::on(&mut response);
             let activity = self.activity.clone();
@@ -310,7 +319,8 @@ impl Exchange {
             *lock(&self.tunnel) = Some(Box::new(tunnel));
         }
 
-        // The response's own body holds neither the record nor the backend's connection.
+        // The response's own body holds neither the record nor the backend's connection. `Left` marks a body that comes
+        // from a backend.
         response.map(|body| ResponseBody::new(Content::Left(body), &self.activity, None, None))
     }
 
@@ -372,9 +382,10 @@ impl Exchange {
                 gateway::address_to(&mut request, &server.target)?;
             }
 
+            // The server of a reused connection may have died while that was idle. So a repeatable request is given up
+            // early if the server's TCP stack does not acknowledge it.
             let uses_ack_timeout = self.needs_ack_timeout(&connection, is_repeatable);
-            let ack_timeout =
-                acknowledgement_timeout(connection.socket, &server, &attempts, settings);
+            let ack_timeout = tcp_ack_timeout(connection.socket, &server, &attempts, settings);
             let result = tokio::select! {
                 biased;
                 result = self.send(&mut connection, request, settings) => result,
@@ -386,7 +397,9 @@ impl Exchange {
             };
             drop(reservation);
 
+            // The server is not blamed (`None`) for merely closing an idle connection.
             let server_failure = failure_of_server(&failure, &connection);
+            // This returns the error, and so ends the loop, if the request cannot be sent again.
             request =
                 request_to_retry(failure, repeatable_head.as_ref(), &connection, settings.mode)?;
 
@@ -415,10 +428,10 @@ impl Exchange {
             return ConnectionPolicy::NewForTunnel;
         }
 
-        // The server may have closed an idle connection, and the proxy then closes the client's without an answer.
-        // Clients retry that only on a connection that has served a request before, so their first request gets a new
-        // one. In gateway mode, the client gets an error page instead.
-        if mode == Mode::Gateway || self.has_answered.load(Ordering::Relaxed) {
+        // A backend may have closed an idle connection. The proxy then drops the client without an answer, and expects
+        // it to retry. Clients do not retry the first request of a connection, so that one gets a new backend
+        // connection. Gateway mode need not care, because it sends an error page instead.
+        if mode == Mode::Gateway || self.has_answered_client.load(Ordering::Relaxed) {
             ConnectionPolicy::IdleOrNew
         } else {
             ConnectionPolicy::New
@@ -479,12 +492,13 @@ impl Exchange {
             Ok(response) => Ok(response),
             // The client is to blame if its body was malformed, or it has left.
             Err(_) if self.activity.state().upload.is_broken => {
-                let error = ProxyError::Refused("failed to read the request body");
+                let error = ProxyError::BadRequest("failed to read the request body");
                 Err(SendFailure::after_sending(error))
             }
-            Err(mut error) => {
-                Err(SendFailure { error: ProxyError::Broken, unsent: error.take_message() })
-            }
+            Err(mut error) => Err(SendFailure {
+                error: ProxyError::InvalidResponse,
+                unsent: error.take_message(),
+            }),
         }
     }
 
@@ -550,24 +564,25 @@ fn request_to_retry(
         return Ok(request);
     }
 
-    let was_closed_while_idle = connection.is_reused && matches!(failure.error, ProxyError::Broken);
+    let was_closed_while_idle =
+        connection.is_reused && matches!(failure.error, ProxyError::InvalidResponse);
     if let Some(head) = repeatable_head
         && (was_closed_while_idle || failure.is_ack_timeout())
     {
         return Ok(Request::from_parts(head.clone(), RequestBody::EMPTY));
     }
 
-    // `Stale` closes the client's connection without an answer, which leaves the retry to the client. Gateway mode
-    // always answers with an error page.
+    // `IdleConnectionClosed` closes the client's connection without an answer, which leaves the retry to the client.
+    // Gateway mode always answers with an error page.
     if was_closed_while_idle && mode != Mode::Gateway {
-        return Err(ProxyError::Stale);
+        return Err(ProxyError::IdleConnectionClosed);
     }
     Err(failure.error)
 }
 
 /// Completes if the server's TCP stack has not acknowledged the request within the connect timeout, and either another
 /// server can be tried or this one is known not to answer. Otherwise it never completes.
-async fn acknowledgement_timeout(
+async fn tcp_ack_timeout(
     socket: RawFd,
     server: &Arc<Server>,
     attempts: &Attempts<'_>,
@@ -583,8 +598,11 @@ async fn acknowledgement_timeout(
     }
 }
 
-/// Adapts a backend's response for the client: removes the hop-by-hop headers, except those of a protocol upgrade, and
-/// sets the version to HTTP/1.1.
+/// Adapts a backend's response for the client: removes the headers that concern only the backend's connection, except
+/// those of a protocol upgrade, and sets the version to HTTP/1.1.
+///
+/// Gateway mode (`type: http`) removes all other hop-by-hop headers too. `mode: http` passes messages on as they are,
+/// and so keeps those.
 fn rewrite_response(response: &mut Response<Incoming>, mode: Mode) {
     let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let protocol = if is_upgrade { headers::upgrade_protocol(response.headers()) } else { None };

@@ -46,7 +46,7 @@ pub(super) fn address_to<B>(
     request: &mut Request<B>,
     backend: &HttpBackend,
 ) -> Result<(), ProxyError> {
-    const INVALID: ProxyError = ProxyError::Refused("invalid request target");
+    const INVALID: ProxyError = ProxyError::BadRequest("invalid request target");
 
     let host = HeaderValue::from_str(&backend.authority).map_err(|_| INVALID)?;
     request.headers_mut().insert(header::HOST, host);

@@ -54,8 +54,8 @@ impl Interim {
     /// Arranges that the interim responses which the backend sends for `request` reach the client, until the returned
     /// guard is dropped.
     ///
-    /// A `100 Continue` is not forwarded, but notifies `continue_received`.
-    pub(super) fn forward_for<B>(
+    /// `100 Continue` and `101 Switching Protocols` are not forwarded. Either one notifies `continue_received`.
+    pub(super) fn forward_interim_responses<B>(
         &self,
         request: &mut Request<B>,
         continue_received: Option<Arc<Notify>>,

@@ -98,6 +98,7 @@ fn poll_timeout(
     let Some((deadline, timeout_kind)) = activity.deadline(settings) else { return Poll::Pending };
     ready!(poll_deadline(timer, context, deadline));
 
+    // `time_out` records the timeout. It returns the termination reason (`end`) only if a request's head is incomplete.
     let timeout_in_request_head = activity.time_out(timeout_kind);
     let status = StatusCode::REQUEST_TIMEOUT;
     Poll::Ready(timeout_in_request_head.map(|end| HeadFailure { end, status }))

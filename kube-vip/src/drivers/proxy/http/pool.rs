@@ -116,14 +116,17 @@ impl Pool {
         set_socket_options(&stream, settings.mode, is_for_tunnel)?;
         let socket = stream.as_raw_fd();
 
+        // The trust settings say how to verify the certificate of a server with TLS.
         let tls_trust = if server.target.tls { server.trust.as_ref() } else { None };
         let sender = match tls_trust {
             Some(trust) => {
                 let tls_stream = self.connector(trust)?.connect(tls_name(&server), stream).await?;
                 handshake(tls_stream, &server).await?
             }
+            // A tunnel (CONNECT or an upgrade) gets the bare stream, which reports write errors.
             None if is_for_tunnel => handshake(stream, &server).await?,
-            // The wrapper hides write errors, so that hyper still reads a response that the server has sent early.
+            // For plain HTTP, the wrapper hides write errors, so that hyper still reads a response that the server has
+            // sent early.
             None => handshake(ServerStream(stream), &server).await?,
         };
 

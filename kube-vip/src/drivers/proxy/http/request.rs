@@ -15,7 +15,7 @@ use crate::drivers::proxy::settings::Mode;
 /// In gateway mode, where the proxy addresses each request to a backend's URL, it also rejects an invalid or missing
 /// `Host` header, and CONNECT.
 pub(super) fn check<B>(request: &Request<B>, mode: Mode) -> Result<(), ProxyError> {
-    const NOT_ONE_HOST: ProxyError = ProxyError::Refused("expected exactly one Host header");
+    const NOT_ONE_HOST: ProxyError = ProxyError::BadRequest("expected exactly one Host header");
 
     let headers = request.headers();
     let mut hosts = headers.get_all(header::HOST).iter();
@@ -27,18 +27,22 @@ pub(super) fn check<B>(request: &Request<B>, mode: Mode) -> Result<(), ProxyErro
 
     if mode == Mode::Gateway {
         if host.is_some_and(|host| !is_valid_host(host)) {
-            return Err(ProxyError::Refused("invalid Host header"));
+            return Err(ProxyError::BadRequest("invalid Host header"));
         }
         // HTTP/1.0 has no mandatory `Host` header.
         if host.is_none() && request.version() == Version::HTTP_11 {
             return Err(NOT_ONE_HOST);
         }
         if request.method() == Method::CONNECT {
-            return Err(ProxyError::Refused("CONNECT is not supported"));
+            return Err(ProxyError::BadRequest("CONNECT is not supported"));
         }
     }
 
-    if has_supported_transfer_coding(headers) { Ok(()) } else { Err(ProxyError::Coding) }
+    if has_supported_transfer_coding(headers) {
+        Ok(())
+    } else {
+        Err(ProxyError::UnsupportedTransferCoding)
+    }
 }
 
 /// Whether a message uses no transfer coding other than chunked.

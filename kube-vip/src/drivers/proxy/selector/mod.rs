@@ -226,21 +226,23 @@ impl Selector {
     /// serves the queued clients for which there is room.
     ///
     /// After an upgrade, the old agent runs no health checks of its own, and follows its successor this way.
-    pub(super) fn follow(self: &Arc<Self>, verdicts: &BTreeMap<SocketAddr, Verdict>) {
+    pub(super) fn follow(self: &Arc<Self>, server_states: &BTreeMap<SocketAddr, Verdict>) {
         let mut state = lock(&self.state);
-        add_missing_backends(&mut state.backends, verdicts);
+        add_missing_backends(&mut state.backends, server_states);
 
         for backend in &mut state.backends {
-            // A server that the other selector no longer has gets no new connections.
-            let Some(verdict) = verdicts.get(&backend.address()) else {
+            // A backend that the other selector no longer has gets no new connections.
+            let Some(server_state) = server_states.get(&backend.address()) else {
                 backend.set_weight(0);
                 backend.is_pending = false;
                 continue;
             };
 
-            backend.set_weight(verdict.share);
-            backend.is_pending = verdict.is_pending;
-            if verdict.is_revoked {
+            let weight = server_state.share;
+            backend.set_weight(weight);
+            // A pending backend awaits its first health check.
+            backend.is_pending = server_state.is_pending;
+            if server_state.is_revoked {
                 // End its open connections.
                 backend.revoke();
             }

@@ -145,6 +145,7 @@ impl State {
     fn set_backends(&mut self, proxy: &Proxy, now: Instant) {
         let mut old_backends = BTreeMap::new();
         for backend in self.backends.drain(..) {
+            // A backend is identified by its URL and by the settings with which its TLS certificate is verified.
             let key = (backend.server.target.clone(), backend.server.trust.clone());
             old_backends.insert(key, backend);
         }
@@ -165,6 +166,7 @@ impl State {
         for mut removed in
             old_backends.into_values().filter(|backend| backend.open_connections() > 0)
         {
+            // It gets no new connections, not even from clients with session affinity, and awaits no health check.
             removed.set_weight(0);
             removed.keeps_clients = false;
             removed.is_pending = false;
