@@ -52,17 +52,18 @@ fn open_files() -> u64 {
 /// Extracts the resource usage from the contents of `/proc/self/stat`, `/proc/self/status`, `/proc/self/limits` and
 /// `/proc/stat` (`system`). The caller fills in `open_files`.
 fn parse(stat: &str, status: &str, limits: &str, system: &str) -> Usage {
-    // The numbers of fields in `/proc/self/stat`.
+    // The positions, counted from 1, of fields in `/proc/self/stat`.
     const USER_TIME: usize = 14;
     const SYSTEM_TIME: usize = 15;
     const START_TIME: usize = 22;
 
+    let open_file_limit = number_after(limits, "Max open files");
     Usage {
         cpu: seconds(stat, USER_TIME) + seconds(stat, SYSTEM_TIME),
         resident: number_after(status, "VmRSS:") * 1024,
         virtual_memory: number_after(status, "VmSize:") * 1024,
         open_files: 0,
-        most_files: number_after(limits, "Max open files"),
+        most_files: open_file_limit,
         started: number_after(system, "btime") as f64 + seconds(stat, START_TIME),
     }
 }

@@ -10,7 +10,7 @@ use super::fence::Fence;
 use super::nftables::{FenceSpec, NftFence};
 use crate::plan::DataPlane;
 
-const WARNING: &str = "without bpffs or nftables, a killed agent's host answers for its VIPs for 15 s; mount /sys/fs/bpf";
+const NO_FENCE_WARNING: &str = "without bpffs or nftables, a killed agent's host answers for its VIPs for 15 s; mount /sys/fs/bpf";
 
 pub(super) struct BackupFence {
     rules: NftFence,
@@ -22,20 +22,24 @@ impl BackupFence {
     /// own. The rules outlast a killed agent, whereas unpinned eBPF programs do not. Warns and returns `None` on
     /// failure.
     pub(super) fn open(instance: &str, fence: &Fence) -> Option<Self> {
-        let rules =
-            NftFence::open(instance).inspect_err(|error| warn!(%error, "{WARNING}")).ok()?;
+        let rules = NftFence::open(instance)
+            .inspect_err(|error| warn!(%error, "{NO_FENCE_WARNING}"))
+            .ok()?;
         fence.set_backup_fence(rules.clone());
         Some(Self { rules, has_warned: false })
     }
 
-    /// Updates the backup nftables rules to cover the current uplinks and the VIPs that are granted to this host. Only
-    /// the first failure is logged.
+    /// Updates the nftables rules that stop this host from answering for its VIPs if the agent is killed, and its eBPF
+    /// programs vanish. They cover the current uplinks and the VIPs that are granted to this host. Only the first
+    /// failure is logged.
     pub(super) fn apply(&mut self, desired: &DataPlane, fence: &Fence) {
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
         let spec = FenceSpec {
             interfaces: interfaces.collect(),
             vips: fence.granted(),
+            // The rules apply for this long after their last write. By then, the kernel has removed the addresses.
             lifetime: Some(Duration::from_secs(EXPIRY.into())),
+            // These rules filter ARP and ICMP. WireGuard tunnels have rules of their own.
             tunnels: false,
         };
 
@@ -43,7 +47,7 @@ impl BackupFence {
             && !self.has_warned
         {
             self.has_warned = true;
-            warn!(%error, "{WARNING}");
+            warn!(%error, "{NO_FENCE_WARNING}");
         }
     }
 

@@ -174,12 +174,12 @@ impl Driver {
         }
     }
 
-    /// Fences the VIPs immediately in nftables mode, because a killed agent may have left their addresses configured.
-    /// `interfaces` maps names to indices.
+    /// In nftables mode, immediately stops this host from answering ARP and NDP for `vips`, because a killed agent may
+    /// have left their addresses configured. `interfaces` maps names to indices.
     ///
     /// # Errors
     ///
-    /// There are more VIPs than lease slots.
+    /// There are more VIPs than the kernel's table of ownership deadlines (leases) can hold.
     pub fn silence<'v>(
         &mut self,
         interfaces: BTreeMap<String, u32>,
@@ -250,8 +250,8 @@ impl Driver {
     /// Tells the data plane that this agent has left for good, so that another load balancer on this host can take the
     /// VIPs at once. The agent must have withdrawn its routes, and must apply nothing afterwards.
     ///
-    /// Does nothing while this host still attracts traffic for a VIP, because the programs or rules must then go on
-    /// blocking its announcements.
+    /// Does nothing while a VIP is still granted to this host, or its kernel would answer ARP or NDP for one. The
+    /// programs or rules must then go on blocking those answers, which would draw traffic away from the next owner.
     pub(crate) fn vacate(&mut self, desired: &DataPlane, links: &BTreeMap<String, Link>) {
         if attracts_traffic(desired, links) {
             return;
@@ -310,11 +310,13 @@ impl Driver {
         Some(Loading::begin(hook, limits, kernel.pins.as_ref()?, Arc::clone(flow_tables)))
     }
 
-    /// Replaces the loaded programs with ones that were reloaded over the same maps. The old programs stay attached
-    /// until the next [`apply`](Self::apply) attaches the new ones.
+    /// Replaces the loaded programs with ones that were reloaded over the same maps, as is done to add IPv6 support.
+    /// The old programs stay attached until the next [`apply`](Self::apply) attaches the new ones.
     pub fn take_up(&mut self, Loaded { mut object, limits }: Loaded) {
         let Some(kernel) = &mut self.kernel else { return };
         if let Some(pins) = &kernel.pins {
+            // Other instances may call the old XDP program, which is pinned in `pins.maps()`. Point them at the new
+            // one.
             publish_xdp_program(&mut object, std::slice::from_ref(pins.maps()), pins);
             object.pin_programs(&limits, pins.maps());
         }
@@ -326,6 +328,7 @@ impl Driver {
         maps.handshakes = Arc::clone(&kernel.object.maps.handshakes);
 
         // Each of these handles is given out only once, and its user keeps the old one. So drop the duplicates.
+        // `travels` has the maps for flow replication.
         maps.events = None;
         maps.travels = None;
         maps.clock = None;
@@ -575,11 +578,13 @@ impl Driver {
         conditions
     }
 
-    /// The mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.
+    /// Returns the mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.
+    /// Mechanisms are ordered by their strength.
     pub fn strength(&self, interface: &str) -> FenceMechanism {
         if let Some(nft) = &self.nft {
             return match nft.fence_hook() {
                 Some(_) => FenceMechanism::Rules,
+                // Without the rules, only the limited lifetime of the address ends the claim.
                 None => FenceMechanism::Lifetime,
             };
         }
@@ -703,8 +708,10 @@ impl Driver {
         if let Some(nft) = &self.nft {
             nft.close();
         }
+        // Remove the cgroup programs and the NAT rules that balance this host's own connections.
         self.sockets.detach();
         self.local_client_rules.close();
+        // These nftables rules block the VIPs in case unpinned eBPF programs vanish.
         if let Some(backup_fence) = &self.backup_fence {
             backup_fence.close();
         }
@@ -714,6 +721,7 @@ impl Driver {
         qdiscs.extend(self.interfaces.clear());
 
         if let Some(kernel) = &mut self.kernel {
+            // Remove the DNAT rules that deliver packets to local backends.
             kernel.map_sync.close_deliveries();
         }
         if let Some(pins) = self.kernel.take().and_then(|kernel| kernel.pins)
@@ -754,8 +762,10 @@ fn end_lost_leases(
     Ok(leases)
 }
 
-/// Attaches the eBPF programs to the interfaces in `desired`. Afterwards, records the connections that the service
-/// proxy (such as kube-proxy) has accepted at new ports up to this point.
+/// Attaches the eBPF programs to the interfaces in `desired`.
+///
+/// Until that moment, the service proxy (such as kube-proxy) may still accept connections at new ports. Those late
+/// connections are recorded afterwards, so that the programs leave them to the proxy.
 fn attach_programs(
     interfaces: &mut Interfaces,
     kernel: &mut Kernel,
@@ -764,6 +774,7 @@ fn attach_programs(
     let context = AttachContext {
         object: &mut kernel.object,
         pins: kernel.pins.as_ref(),
+        // This number tells this instance's TC filters from those of another.
         tag: kernel.tag,
         has_frontends: kernel.map_sync.has_frontends(),
     };

@@ -32,13 +32,13 @@ pub struct Fence {
 }
 
 struct Inner {
-    leases: Leases,
+    lease_store: Leases,
     /// The VIPs with an offer or an active grant.
     states: BTreeMap<IpAddr, LeaseState>,
     /// The map's content, once it is written in batches. Reading it would cost more than a renewal.
     cached_leases: Vec<Lease>,
     /// The lease indices known to have ended, which need no further map lookup.
-    ended_indices: BTreeSet<u32>,
+    known_ended_indices: BTreeSet<u32>,
     /// The VIPs whose active grant has been withdrawn.
     withdrawn: BTreeSet<IpAddr>,
     /// The WireGuard fence, which receives a copy of each term.
@@ -65,7 +65,7 @@ enum Leases {
 
 #[derive(Default)]
 struct LeaseState {
-    offered: Option<Term>,
+    offered_term: Option<Term>,
     active_grant: Option<ActiveGrant>,
 }
 
@@ -134,10 +134,10 @@ impl Fence {
     fn with_leases(leases: Leases) -> Self {
         Self {
             inner: Arc::new(Mutex::new(Inner {
-                leases,
+                lease_store: leases,
                 states: BTreeMap::new(),
                 cached_leases: Vec::new(),
-                ended_indices: BTreeSet::new(),
+                known_ended_indices: BTreeSet::new(),
                 withdrawn: BTreeSet::new(),
                 tunnels: None,
                 backup_fence: None,
@@ -156,13 +156,14 @@ impl Fence {
     pub fn offer(&self, vip: &IpAddr, term: Term) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let term = term.capped_at(inner.max_deadline);
-        inner.states.entry(*vip).or_default().offered = Some(term);
+        inner.states.entry(*vip).or_default().offered_term = Some(term);
         inner.renew(vip)
     }
 
-    /// Like [`offer`](Self::offer) for each VIP: passes on a new ownership deadline (a term), which is written to the
-    /// VIP's lease in the kernel if this host has activated the VIP. Fastest if the VIPs ascend. Returns the first
-    /// error after trying all.
+    /// Passes on the election's new ownership deadline (a term) for many VIPs, as [`offer`](Self::offer) does for one.
+    /// A VIP's lease in the kernel is renewed only if this host has started it with [`take_up`](Self::take_up).
+    ///
+    /// Fastest if the VIPs ascend. Returns the first error after trying all.
     pub(crate) fn offer_all(
         &self,
         terms: impl ExactSizeIterator<Item = (IpAddr, Term)>,
@@ -172,23 +173,27 @@ impl Fence {
         let terms = terms.map(|(vip, term)| (vip, term.capped_at(max_deadline)));
 
         if !inner.should_batch(terms.len()) {
-            // `offer_each` takes the lock itself.
+            // `offer_one_by_one` takes the lock itself.
             drop(inner);
-            return self.offer_each(terms);
+            return self.offer_one_by_one(terms);
         }
 
+        // A renewal needs the lease's present value. A cached copy of the eBPF map saves reading each one.
         inner.fill_lease_cache()?;
         let batch = inner.renew_cached_leases(terms);
         let batch_result = inner.write_batch(&batch);
         drop(inner);
 
         // The batch leaves out the VIPs that are new or out of order.
-        let remainder_result = self.offer_each(batch.unmatched_terms.into_iter());
+        let remainder_result = self.offer_one_by_one(batch.unmatched_terms.into_iter());
         batch_result.and(remainder_result)
     }
 
     /// Offers the terms one by one. Returns the first error after trying all.
-    fn offer_each(&self, terms: impl Iterator<Item = (IpAddr, Term)>) -> Result<(), FenceError> {
+    fn offer_one_by_one(
+        &self,
+        terms: impl Iterator<Item = (IpAddr, Term)>,
+    ) -> Result<(), FenceError> {
         try_all(terms.map(|(vip, term)| self.offer(&vip, term)))
     }
 
@@ -197,7 +202,7 @@ impl Fence {
     pub(crate) fn can_shorten(&self) -> bool {
         let inner = self.lock();
         let has_copies_in_nftables = inner.backup_fence.is_some() || inner.tunnels.is_some();
-        inner.leases.is_ebpf_map() && !has_copies_in_nftables
+        inner.lease_store.is_ebpf_map() && !has_copies_in_nftables
     }
 
     /// Brings the deadline of every lease in the kernel forward to `deadline` (nanoseconds since boot) at the latest,
@@ -214,13 +219,13 @@ impl Fence {
 
         // Cap the deadlines that the election has offered, from which a lease may yet be started.
         for state in inner.states.values_mut() {
-            state.offered = state.offered.map(|term| term.capped_at(deadline));
+            state.offered_term = state.offered_term.map(|term| term.capped_at(deadline));
         }
 
         // Shorten the leases that are in the kernel already.
         let indices: Vec<u32> = inner.states.values().filter_map(LeaseState::lease_index).collect();
         for index in indices {
-            let lease = inner.leases.get(index).map_err(io::Error::other)?;
+            let lease = inner.lease_store.get(index).map_err(io::Error::other)?;
             let until = lease.until.min(deadline);
             inner.set(index, Lease { until, ..lease }).map_err(io::Error::other)?;
         }
@@ -233,7 +238,7 @@ impl Fence {
     pub fn withdraw(&self, vip: &IpAddr) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let Some(state) = inner.states.get_mut(vip) else { return Ok(()) };
-        state.offered = None;
+        state.offered_term = None;
         let Some(index) = state.lease_index() else {
             // The VIP was never activated, so it has no lease in the kernel.
             inner.states.remove(vip);
@@ -248,21 +253,22 @@ impl Fence {
         inner.states.remove(vip);
         // If the VIP is granted again, the driver must start its lease anew. The nftables driver does that for all VIPs
         // on each update, but the eBPF driver only for changed ones, and so needs this list.
-        if inner.leases.is_ebpf_map() {
+        if inner.lease_store.is_ebpf_map() {
             inner.withdrawn.insert(*vip);
         }
         Ok(())
     }
 
     /// Ends this host's ownership of these VIPs immediately, as [`withdraw`](Self::withdraw) does for one. With
-    /// nftables, their leases first end in a single transaction, because one for each would keep thousands of them
-    /// answering for many seconds.
+    /// nftables, their leases first end in a single transaction, because separate transactions for thousands of VIPs
+    /// would take many seconds. This host would go on answering meanwhile.
     pub(crate) fn withdraw_all(&self, vips: &[IpAddr]) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let mut indices = Vec::new();
         for vip in vips {
             let Some(state) = inner.states.get_mut(vip) else { continue };
-            state.offered = None;
+            // Forget the deadline from the election, so that the lease cannot be started from it again.
+            state.offered_term = None;
             if let Some(index) = state.lease_index() {
                 indices.push(index);
             }
@@ -270,6 +276,7 @@ impl Fence {
         inner.end_in_one_transaction(&indices)?;
         drop(inner);
 
+        // `withdraw` does the rest: it ends leases in the eBPF map, blocks tunnels, and forgets the VIP.
         try_all(vips.iter().map(|vip| self.withdraw(vip)))
     }
 
@@ -281,16 +288,19 @@ impl Fence {
         std::mem::take(&mut self.lock().withdrawn)
     }
 
-    /// Activates a VIP that the election has granted to this host. Writes the deadline from the election's latest
-    /// [`offer`](Self::offer) to the kernel, and lets further offers renew it. `index` is the position of the VIP's
-    /// lease, and `epoch` identifies the grant; offers for another epoch have no effect.
+    /// Starts the lease of a VIP that the election has granted to this host. The lease is the deadline in the kernel
+    /// until which this host may answer for the VIP.
+    ///
+    /// The deadline comes from the election's latest [`offer`](Self::offer), and further offers renew it. `epoch`
+    /// identifies the grant, and offers for another epoch have no effect. `index` is the VIP's slot in the kernel's
+    /// table of leases.
     pub fn take_up(&self, vip: &IpAddr, index: u32, epoch: u64) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let grant = Some(ActiveGrant { index, epoch });
         // If the grant is already active, the eBPF map is up to date. nftables rules are written again, because another
         // program may have flushed them.
         let is_unchanged = inner.states.get(vip).is_some_and(|state| state.active_grant == grant);
-        if is_unchanged && inner.leases.is_ebpf_map() {
+        if is_unchanged && inner.lease_store.is_ebpf_map() {
             return Ok(());
         }
 
@@ -311,7 +321,8 @@ impl Fence {
         let mut inner = self.lock();
         if let Some(state) = inner.states.get_mut(vip) {
             state.active_grant = None;
-            if state.offered.is_none() {
+            // A deadline that the election has offered is kept, because a later `take_up` starts the lease from it.
+            if state.offered_term.is_none() {
                 inner.states.remove(vip);
             }
         }
@@ -325,6 +336,7 @@ impl Fence {
     /// With nftables, all the leases first end in a single transaction, which is much faster.
     pub(super) fn give_up_each(&self, leases: &[(IpAddr, u32)]) -> Result<(), FenceError> {
         let mut inner = self.lock();
+        // Deactivate the grants first, so that the election's renewals cannot restart the leases once the lock is free.
         for (vip, _) in leases {
             if let Some(state) = inner.states.get_mut(vip) {
                 state.active_grant = None;
@@ -334,6 +346,7 @@ impl Fence {
         inner.end_in_one_transaction(&indices)?;
         drop(inner);
 
+        // `give_up` does the rest: it ends leases in the eBPF map, and blocks tunnels.
         for (vip, index) in leases {
             self.give_up(vip, *index)?;
         }
@@ -359,8 +372,8 @@ impl Fence {
         inner.end_each(indices)
     }
 
-    /// Ends the leases that a previous agent has left in the kernel, so that this host stops answering for VIPs that
-    /// this agent has not been granted.
+    /// Ends the leftover leases that a previous agent has left in the kernel, so that this host stops answering for
+    /// VIPs that this agent has not been granted.
     ///
     /// # Errors
     ///
@@ -369,10 +382,11 @@ impl Fence {
         let mut inner = self.lock();
 
         let now = boot_time();
-        let indices: Vec<u32> = match &inner.leases {
+        let indices: Vec<u32> = match &inner.lease_store {
             Leases::Map { batch_fd, .. } => {
                 unexpired_indices(&read_all_leases(batch_fd.as_fd())?, now)
             }
+            // Leases are not read back from nftables, so every index is tried.
             Leases::Rules(_) => (0..LEASES as u32).collect(),
             Leases::None => return Ok(()),
         };
@@ -382,7 +396,7 @@ impl Fence {
 
     /// Whether this host may announce a VIP: its lease is valid, or deadlines are not enforced.
     pub fn may_announce(&self, vip: &IpAddr) -> bool {
-        let is_enforced = match &self.lock().leases {
+        let is_enforced = match &self.lock().lease_store {
             Leases::Map { .. } => true,
             Leases::Rules(nft_fence) => nft_fence.fence_hook().is_some(),
             Leases::None => false,
@@ -397,9 +411,11 @@ impl Fence {
         instance: &str,
         ports: &BTreeMap<IpAddr, u16>,
     ) -> io::Result<()> {
+        // Open the tunnel rules on first use. `configure` only stores the ports, and returns a closure that writes
+        // them.
         let write_rules = match &mut self.lock().tunnels {
             Some(tunnels) => tunnels.configure(ports),
-            unopened => unopened.insert(TunnelFence::open(instance)?).configure(ports),
+            empty_slot => empty_slot.insert(TunnelFence::open(instance)?).configure(ports),
         };
         // Writing may wait for nftables, so it runs without the lock.
         write_rules()?;
@@ -436,7 +452,7 @@ impl Fence {
     pub(super) fn release_spare_memory(&self) {
         let mut inner = self.lock();
         pack(&mut inner.states);
-        pack(&mut inner.ended_indices);
+        pack(&mut inner.known_ended_indices);
     }
 
     /// For how many more nanoseconds the kernel lets this host answer for a VIP. Returns `None` if the VIP has no valid
@@ -444,7 +460,7 @@ impl Fence {
     pub fn remaining(&self, vip: &IpAddr) -> Option<u64> {
         let inner = self.lock();
         let index = inner.states.get(vip)?.lease_index()?;
-        let lease = match &inner.leases {
+        let lease = match &inner.lease_store {
             // nftables is written by another thread, and only what the kernel has acknowledged counts.
             Leases::Rules(nft_fence) => nft_fence.written(index),
             leases => leases.get(index).ok()?,
@@ -473,7 +489,7 @@ impl LeaseState {
     /// Returns the VIP's lease index and the deadline that the election last offered, if that offer belongs to the
     /// grant that this host has activated. Grants are identified by their epoch.
     fn active_term(&self) -> Option<(u32, Term)> {
-        let term = self.offered?;
+        let term = self.offered_term?;
         let ActiveGrant { index, epoch } = self.active_grant?;
         (term.epoch == epoch).then_some((index, term))
     }
@@ -482,13 +498,13 @@ impl LeaseState {
 impl Inner {
     /// Only a large number of leases in the eBPF map, without WireGuard tunnels, is renewed in one batch.
     fn should_batch(&self, lease_count: usize) -> bool {
-        self.leases.is_ebpf_map() && lease_count >= BATCH_THRESHOLD && self.tunnels.is_none()
+        self.lease_store.is_ebpf_map() && lease_count >= BATCH_THRESHOLD && self.tunnels.is_none()
     }
 
     /// Reads the eBPF map into `cached_leases`, unless that has been done. A renewal keeps the lease's start time, and
     /// so needs its present value.
     fn fill_lease_cache(&mut self) -> Result<(), FenceError> {
-        if let Leases::Map { batch_fd, .. } = &self.leases
+        if let Leases::Map { batch_fd, .. } = &self.lease_store
             && self.cached_leases.is_empty()
         {
             self.cached_leases = read_all_leases(batch_fd.as_fd())?;
@@ -496,9 +512,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Records the election's new ownership deadline (a term) for each VIP. If this host has activated the VIP, also
-    /// renews its lease in the cache of the eBPF map and in the backup nftables rules. Returns these renewals, which
-    /// the caller must write to the map itself.
+    /// Records the election's new ownership deadline (a term) for each VIP. If this host has started the VIP's lease,
+    /// that gets the new deadline, in the cache of the eBPF map and in the backup nftables rules.
+    ///
+    /// Returns these renewals, which the caller must write to the map itself. The terms of VIPs that are unknown or out
+    /// of order are not recorded, but returned in `unmatched_terms`.
     fn renew_cached_leases(&mut self, terms: impl Iterator<Item = (IpAddr, Term)>) -> RenewalBatch {
         let now = boot_time();
         let mut batch = RenewalBatch::default();
@@ -510,12 +528,13 @@ impl Inner {
                 batch.unmatched_terms.push((vip, term));
                 continue;
             };
-            state.offered = Some(term);
+            state.offered_term = Some(term);
 
+            // A lease has an index only if it was started, and is renewed only by a term of the same grant.
             let Some((index, _)) = state.active_term() else { continue };
             let Some(lease) = self.cached_leases.get_mut(index as usize) else { continue };
             *lease = renewed(*lease, term, now);
-            self.ended_indices.remove(&index);
+            self.known_ended_indices.remove(&index);
             if let Some(backup_fence) = &self.backup_fence {
                 backup_fence.queue(index, *lease);
             }
@@ -528,7 +547,7 @@ impl Inner {
 
     /// Writes renewed leases to the eBPF map in one system call.
     fn write_batch(&mut self, batch: &RenewalBatch) -> Result<(), FenceError> {
-        let Leases::Map { batch_fd, .. } = &self.leases else { return Ok(()) };
+        let Leases::Map { batch_fd, .. } = &self.lease_store else { return Ok(()) };
         if let Err(error) = update_batch(batch_fd.as_fd(), "LEASES", &batch.indices, &batch.leases)
         {
             // The batch may be partly applied, so the next one must read the map again.
@@ -539,14 +558,16 @@ impl Inner {
         Ok(())
     }
 
-    /// Renews a VIP's lease in the kernel with the deadline that the election last offered. Does nothing unless the
-    /// driver has activated the grant to which that offer belongs.
+    /// Renews a VIP's lease, its ownership deadline in the kernel, with the election's latest deadline (`term`).
+    ///
+    /// Does nothing unless [`Fence::take_up`] has started the lease, for the same epoch of ownership as that term.
     fn renew(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
         let Some((index, term)) = self.states.get(vip).and_then(LeaseState::active_term) else {
             return Ok(());
         };
-        let lease = renewed(self.leases.get(index)?, term, boot_time());
-        self.ended_indices.remove(&index);
+        let lease = renewed(self.lease_store.get(index)?, term, boot_time());
+        // `end` skips the leases in this set, and must not skip this one any more.
+        self.known_ended_indices.remove(&index);
         // If the VIP has a WireGuard tunnel, that gets the same deadline. On failure it keeps its earlier one, and the
         // thread that writes nftables logs the error.
         let _ = self.update_tunnel_fence(vip);
@@ -558,7 +579,7 @@ impl Inner {
         if let Some(rules) = &self.backup_fence {
             rules.queue(index, lease);
         }
-        self.leases.set(index, lease)?;
+        self.lease_store.set(index, lease)?;
         if let Some(copy) = self.cached_leases.get_mut(index as usize) {
             *copy = lease;
         }
@@ -579,7 +600,7 @@ impl Inner {
     /// This is only a shortcut: the caller must still [`end`](Self::end) each lease. So it does nothing for the eBPF
     /// map, or for a single lease.
     fn end_in_one_transaction(&self, indices: &[u32]) -> Result<(), FenceError> {
-        match (&self.leases, indices) {
+        match (&self.lease_store, indices) {
             (Leases::Rules(rules), [first, _, ..]) => {
                 rules.end_all(indices).map_err(|error| lease_error(*first, error))
             }
@@ -596,16 +617,16 @@ impl Inner {
     /// unless that has passed already. The lease's start time is preserved.
     fn end(&mut self, index: u32) -> Result<(), FenceError> {
         // Save the system call if this lease is known to have ended.
-        if self.leases.is_ebpf_map() && self.ended_indices.contains(&index) {
+        if self.lease_store.is_ebpf_map() && self.known_ended_indices.contains(&index) {
             return Ok(());
         }
 
-        let old = self.leases.get(index)?;
+        let old = self.lease_store.get(index)?;
         let now = boot_time();
         if old.until > now {
             self.set(index, Lease { until: now, ..old })?;
         }
-        self.ended_indices.insert(index);
+        self.known_ended_indices.insert(index);
         Ok(())
     }
 }
@@ -698,7 +719,7 @@ mod tests {
         fence.offer(&vip, term)?;
         fence.take_up(&vip, 0, 1)?;
         fence.give_up(&vip, 0)?;
-        assert_eq!(fence.lock().states[&vip].offered, Some(term));
+        assert_eq!(fence.lock().states[&vip].offered_term, Some(term));
         fence.withdraw(&vip)?;
         assert!(fence.lock().states.is_empty());
 

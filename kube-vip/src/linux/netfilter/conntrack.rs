@@ -149,6 +149,8 @@ impl Filter {
 
 impl Connection {
     /// Parses the attributes of a conntrack message; `None` if the protocol has no ports.
+    ///
+    /// `target` and `client_port` are the values before NAT, and `server` and `source_port` those after it.
     fn read(message: &[u8]) -> Option<Self> {
         let original_tuple = attributes::find(message, ORIGINAL)?;
         let original = parse_tuple(original_tuple)?;
@@ -156,13 +158,15 @@ impl Connection {
         let reply = parse_tuple(attributes::find(message, REPLY)?)?;
         let endpoints = [original.source, original.destination, reply.source, reply.destination];
 
+        let destination_after_nat = reply.source;
+        let source_after_nat = reply.destination;
         Some(Self {
             protocol: original.protocol,
             target: original.destination,
-            server: reply.source,
+            server: destination_after_nat,
             addresses: endpoints.map(|endpoint| endpoint.ip()),
             client_port: original.source.port(),
-            source_port: reply.destination.port(),
+            source_port: source_after_nat.port(),
             is_replied: has_seen_reply(message),
             is_closed: has_closed_tcp_state(message),
             original_tuple: original_tuple.to_owned(),
@@ -218,6 +222,8 @@ fn filtered_dump(target: SocketAddr, protocol: u8) -> Vec<u8> {
 
 /// Encodes the conntrack tuple with which a dump's filter compares each entry: the protocol, the destination port and,
 /// only for IPv4, the destination address.
+///
+/// An IPv6 address is left out, because older kernels invert its comparison (`ctnetlink_filter_match_tuple`).
 fn write_filter_tuple(tuple: &mut Attributes<'_>, destination: SocketAddr, protocol: u8) {
     if let IpAddr::V4(address) = destination.ip() {
         tuple.nest(CTA_TUPLE_IP, |addresses| {

@@ -45,7 +45,8 @@ pub(crate) fn load_destination_address(v4: bool, to: Register) -> Expression<'st
 
 /// Loads the destination address that the packet's connection had before NAT into the register `to`.
 pub(crate) fn load_original_destination(v4: bool, to: Register) -> Expression<'static> {
-    let key = if v4 { ConntrackKey::OriginalDestination4 } else { ConntrackKey::OriginalDestination6 };
+    let key =
+        if v4 { ConntrackKey::OriginalDestination4 } else { ConntrackKey::OriginalDestination6 };
     Expression::Track(key, to)
 }
 
@@ -59,11 +60,13 @@ pub(crate) fn load_source_port(to: Register) -> Expression<'static> {
 pub(crate) fn destination(v4: bool) -> [Expression<'static>; 3] {
     const DESTINATION_PORT_OFFSET: u32 = 2;
 
+    // `Register::One` starts at `Word(0)`, so the protocol and the port follow the address.
     let protocol_register = Register::Word(address_words(v4));
     let port_register = Register::Word(address_words(v4) + 1);
     [
         load_destination_address(v4, Register::One),
         Expression::Load(Meta::Transport, protocol_register),
+        // `Segment` loads from the transport header.
         Expression::Segment { offset: DESTINATION_PORT_OFFSET, length: 2, to: port_register },
     ]
 }

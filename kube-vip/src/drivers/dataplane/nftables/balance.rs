@@ -122,7 +122,7 @@ impl BalancerSpec {
     ///
     /// The load balancing tables get a chain for each listed VIP. At each lease renewal the kernel validates all
     /// frontends once for each of those chains, so needless ones are costly.
-    fn fence_of_balanced_vips(&self, spec: &FenceSpec) -> FenceSpec {
+    fn restrict_to_balanced_vips(&self, spec: &FenceSpec) -> FenceSpec {
         let balanced_vips: BTreeSet<IpAddr> = self.frontends.keys().map(|(vip, ..)| *vip).collect();
         let mut spec = spec.clone();
         spec.vips.retain(|vip, _| balanced_vips.contains(vip));
@@ -176,6 +176,7 @@ impl FrontendSpec {
                 continue;
             }
             entries.push(Entry {
+                // This is always false here, because an excluded backend takes no new connections.
                 is_down: backend.excluded,
                 address: address.ip(),
                 port: address.port(),
@@ -188,12 +189,14 @@ impl FrontendSpec {
         }
 
         let size = table_size(entries.len());
+        let backend_list_to_share = None;
         Self {
             is_node_address: frontend.host_address,
             affinity: frontend.affinity,
+            // Without backends, a silent frontend drops connections instead of refusing them.
             silent: frontend.silent,
             sources: frontend.sources.clone(),
-            backends: TableSpec::new(size, frontend.seed, &entries, None),
+            backends: TableSpec::new(size, frontend.seed, &entries, backend_list_to_share),
         }
     }
 }
@@ -241,24 +244,24 @@ pub(super) fn remove(batch: &mut Batch, name: &str) {
 }
 
 /// Adds commands to the batch that recreate the IPv4 and IPv6 load balancing tables. `balancer` has the frontends and
-/// backends, and `fence` the VIPs, which are balanced only until the deadlines in `leases`. If `owned`, only our
-/// netlink socket can modify the tables.
+/// backends, and `all_vips` the VIPs. Those with a frontend are balanced only until the deadlines in `leases`. If
+/// `is_owned_by_socket`, only our netlink socket can modify the tables.
 pub(super) fn replace_all(
     batch: &mut Batch,
-    name: &str,
+    table_name: &str,
     balancer: &BalancerSpec,
-    fence: &FenceSpec,
+    all_vips: &FenceSpec,
     leases: &LeasesByIndex,
-    owned: bool,
+    is_owned_by_socket: bool,
     now: ClockReading,
 ) {
-    let fence = balancer.fence_of_balanced_vips(fence);
-    for vip_table in vip_tables(name) {
-        rules::recreate_vip_table(batch, vip_table, &fence, owned);
+    let balanced_vips = balancer.restrict_to_balanced_vips(all_vips);
+    for vip_table in vip_tables(table_name) {
+        rules::recreate_vip_table(batch, vip_table, &balanced_vips, is_owned_by_socket);
 
         let table = BalancerTable::new(vip_table);
         table.add_frontends_and_backends(batch, balancer);
-        table.write_held_addresses(batch, balancer, &fence, leases, now);
+        table.write_held_addresses(batch, balancer, &balanced_vips, leases, now);
         // Add the base chains last, so that no packet sees an incomplete table.
         table.add_base_chains(batch);
     }
@@ -268,15 +271,21 @@ pub(super) fn replace_all(
 /// this host balances each VIP.
 pub(super) fn write_deadlines(
     batch: &mut Batch,
-    name: &str,
+    table_name: &str,
     balancer: &BalancerSpec,
-    fence: &FenceSpec,
+    all_vips: &FenceSpec,
     leases: &LeasesByIndex,
     now: ClockReading,
 ) {
-    let fence = balancer.fence_of_balanced_vips(fence);
-    for vip_table in vip_tables(name) {
-        BalancerTable::new(vip_table).write_held_addresses(batch, balancer, &fence, leases, now);
+    let balanced_vips = balancer.restrict_to_balanced_vips(all_vips);
+    for vip_table in vip_tables(table_name) {
+        BalancerTable::new(vip_table).write_held_addresses(
+            batch,
+            balancer,
+            &balanced_vips,
+            leases,
+            now,
+        );
     }
 }
 
@@ -284,14 +293,15 @@ pub(super) fn write_deadlines(
 /// these lease indices, which must be sorted.
 pub(super) fn end_leases(
     batch: &mut Batch,
-    name: &str,
+    table_name: &str,
     balancer: &BalancerSpec,
-    fence: &FenceSpec,
+    all_vips: &FenceSpec,
     lease_indices: &[u32],
 ) {
-    let fence = balancer.fence_of_balanced_vips(fence);
-    for vip_table in vip_tables(name) {
-        rules::end_leases(batch, vip_table, &fence, lease_indices);
+    // These tables have a lease chain only for the VIPs with a frontend.
+    let balanced_vips = balancer.restrict_to_balanced_vips(all_vips);
+    for vip_table in vip_tables(table_name) {
+        rules::end_leases(batch, vip_table, &balanced_vips, lease_indices);
     }
 }
 

@@ -237,12 +237,15 @@ fn backend_key(frontend_key: &[u8], label: u32) -> Vec<u8> {
 /// Adds commands to the batch that recreate a DNAT table with its chains, but without any frontend.
 fn recreate_empty_table(batch: &mut Batch, table: Table<'_>) {
     let v4 = table.family == Family::Ipv4;
-    let owned = false;
-    batch.recreate_table(table, owned);
+    // A table that belongs to our netlink socket would make a saved ruleset fail to load.
+    let is_owned_by_socket = false;
+    batch.recreate_table(table, is_owned_by_socket);
 
     add_endpoint_map(batch, table, BACKENDS, v4);
     add_dnat_chain(batch, table, v4);
 
+    // The firewall may forward only what has kube-proxy's mark. Connections to the frontends in `MARKED` get that mark
+    // just before the chain FORWARD, and lose it just after.
     batch.add_set(table, port_set(MARKED, v4));
     add_set_mark_chain(batch, table, v4);
     add_clear_mark_chain(batch, table);
@@ -258,8 +261,9 @@ fn add_dnat_chain(batch: &mut Batch, table: Table<'_>, v4: bool) {
     batch.add_rule(table, CHAIN, &copy_label_from_mac_to_priority());
 
     // The key is assembled in consecutive 32-bit registers: the destination address, then one each for the protocol,
-    // the port and the label. The lookup overwrites it with the backend's address and port.
-    let load_destination = destination(v4);
+    // the port and the label. `Register::One` starts at `Word(0)`. The map lookup (`Value`) overwrites the key with the
+    // backend's address and port.
+    let load_address_protocol_and_port = destination(v4);
     let label_register = Register::Word(address_words(v4) + 2);
     let backend_port_register = Register::Word(address_words(v4));
     let look_up_and_translate = [
@@ -267,7 +271,7 @@ fn add_dnat_chain(batch: &mut Batch, table: Table<'_>, v4: bool) {
         Expression::Value(Register::One, BACKENDS),
         Expression::Dnat { v4, address: Register::One, port: backend_port_register },
     ];
-    batch.add_rule(table, CHAIN, &[load_destination, look_up_and_translate].concat());
+    batch.add_rule(table, CHAIN, &[load_address_protocol_and_port, look_up_and_translate].concat());
 }
 
 /// Builds the nftables rule for packets whose source MAC address begins with `MAC_PREFIX`. The XDP program has stored a
@@ -328,13 +332,16 @@ fn add_set_mark_chain(batch: &mut Batch, table: Table<'_>, v4: bool) {
 
 /// Matches the connections whose destination address, protocol and port before NAT are in the nftables set `set`. The
 /// three are loaded into consecutive 32-bit registers, which together form the key.
-fn match_original_destination_in(set: &str, v4: bool) -> [Expression<'_>; 4] {
-    let protocol_register = Register::Word(address_words(v4));
-    let port_register = Register::Word(address_words(v4) + 1);
+fn match_original_destination_in(set: &str, is_ipv4: bool) -> [Expression<'_>; 4] {
+    // `Register::One` starts at `Word(0)`, so the protocol and the port follow the address.
+    let protocol_register = Register::Word(address_words(is_ipv4));
+    let port_register = Register::Word(address_words(is_ipv4) + 1);
+    let load_port_from_conntrack =
+        Expression::Track(ConntrackKey::OriginalDestinationPort, port_register);
     [
-        load_original_destination(v4, Register::One),
+        load_original_destination(is_ipv4, Register::One),
         Expression::Load(Meta::Transport, protocol_register),
-        Expression::Track(ConntrackKey::OriginalDestinationPort, port_register),
+        load_port_from_conntrack,
         Expression::In(Register::One, set),
     ]
 }

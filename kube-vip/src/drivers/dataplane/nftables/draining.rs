@@ -36,9 +36,9 @@ impl DrainingBackends {
     /// timed out or whose host has died, of unusable UDP backends, and of UDP flows to removed VIPs.
     pub(crate) fn delete_stale_flows(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
         let usable_udp = select_backends(desired, is_usable_udp_backend);
-        let mut to_disconnect = self.track_drains(desired);
-        to_disconnect.extend(self.track_silent_hosts(desired));
-        let removed_vips = self.track_vips(desired);
+        let mut to_disconnect = self.track_and_find_timed_out_drains(desired);
+        to_disconnect.extend(self.track_and_find_backends_on_dead_hosts(desired));
+        let removed_vips = self.track_and_find_removed_vips(desired);
 
         // Scanning the conntrack table is costly, so do that only after a relevant change.
         let has_changed = !to_disconnect.is_empty()
@@ -49,7 +49,8 @@ impl DrainingBackends {
 
             self.balanced_vips.retain(|vip| !removed_vips.contains(vip));
             for backend in to_disconnect {
-                // Clear the time at which the drain began, so that it does not time out again.
+                // `None` marks the backend as disconnected. Removing the entry would let a new drain begin and time
+                // out.
                 self.draining_since.insert(backend, None);
             }
         }
@@ -59,7 +60,7 @@ impl DrainingBackends {
     }
 
     /// Remembers the VIPs that have a frontend, and returns those of the remembered ones that have left the plan.
-    fn track_vips(&mut self, desired: &DataPlane) -> BTreeSet<IpAddr> {
+    fn track_and_find_removed_vips(&mut self, desired: &DataPlane) -> BTreeSet<IpAddr> {
         self.balanced_vips.extend(desired.frontends.keys().map(|(vip, ..)| vip));
         self.balanced_vips.iter().copied().filter(|vip| !desired.vips.contains_key(vip)).collect()
     }
@@ -75,8 +76,12 @@ impl DrainingBackends {
     /// Returns the backends whose host has just been declared dead, so that their connections can be ended.
     ///
     /// A host that stops answering first counts as silent: its backends get weight 0, but the kernel still routes their
-    /// open connections. When it counts as dead, they have their weight again, but no path.
-    fn track_silent_hosts(&mut self, desired: &DataPlane) -> Vec<FrontendBackend> {
+    /// open connections. Once it counts as dead, the plan takes their path away instead, and leaves their configured
+    /// weight alone.
+    fn track_and_find_backends_on_dead_hosts(
+        &mut self,
+        desired: &DataPlane,
+    ) -> Vec<FrontendBackend> {
         let unreachable =
             select_backends(desired, |_, backend| backend.weight > 0 && !has_path(backend));
         let on_dead_hosts = self.on_silent_hosts.intersection(&unreachable).copied().collect();
@@ -92,7 +97,10 @@ impl DrainingBackends {
     /// backend drains if it has weight 0 or has left the plan.
     ///
     /// The caller replaces a backend's start time with `None` once it has ended its connections.
-    fn track_drains(&mut self, desired: &DataPlane) -> BTreeSet<FrontendBackend> {
+    fn track_and_find_timed_out_drains(
+        &mut self,
+        desired: &DataPlane,
+    ) -> BTreeSet<FrontendBackend> {
         let serving = select_backends(desired, |_, backend| backend.weight > 0);
         let planned = select_backends(desired, |_, _| true);
 
@@ -217,7 +225,7 @@ mod tests {
     fn removed_backends_are_forgotten_without_a_drain_timeout() {
         let mut draining = DrainingBackends::default();
         for number in 0..100 {
-            draining.track_drains(&plan_with_server(number, None));
+            draining.track_and_find_timed_out_drains(&plan_with_server(number, None));
         }
         assert!(draining.draining_since.is_empty());
     }
@@ -225,16 +233,16 @@ mod tests {
     #[test]
     fn a_removed_backend_is_forgotten_once_its_connections_have_been_ended() {
         let mut draining = DrainingBackends::default();
-        draining.track_drains(&plan_with_server(1, Some(Duration::ZERO)));
+        draining.track_and_find_timed_out_drains(&plan_with_server(1, Some(Duration::ZERO)));
 
         let plan = plan_with_server(2, Some(Duration::ZERO));
         let removed = (PORT, server(1));
-        assert_eq!(draining.track_drains(&plan), [removed].into());
+        assert_eq!(draining.track_and_find_timed_out_drains(&plan), [removed].into());
         // The deletion may have failed.
-        assert_eq!(draining.track_drains(&plan), [removed].into());
+        assert_eq!(draining.track_and_find_timed_out_drains(&plan), [removed].into());
 
         draining.draining_since.insert(removed, None);
-        assert!(draining.track_drains(&plan).is_empty());
+        assert!(draining.track_and_find_timed_out_drains(&plan).is_empty());
         assert!(draining.draining_since.is_empty());
     }
 }

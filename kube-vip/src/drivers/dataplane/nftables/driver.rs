@@ -84,10 +84,12 @@ impl NftDataPlane {
     ) -> Result<bool, DriverError> {
         let mut index_by_vip = BTreeMap::new();
         for vip in vips {
+            // This allocates an index if the VIP has none. "VIPs" names the table in the error if that is full.
             let index = self.lease_indices.get_or_take(vip, "VIPs").map_err(SyncError::from)?;
             index_by_vip.insert(*vip, index);
         }
 
+        // There are no rules if nftables is unavailable.
         let Some(rules) = &self.rules else { return Ok(false) };
         let result = rules.set_vips(FenceSpec {
             interfaces,
@@ -173,7 +175,8 @@ impl NftDataPlane {
         fence.give_up_each(&lost_leases)?;
 
         for (vip, _) in indexed_vips {
-            // A VIP keeps its index while it is in the plan, even if another host holds it.
+            // A VIP keeps its index while it is in the plan, even if another host holds it. `has_lease` tests just
+            // that: whether the plan lists the address as a VIP, and not as a host address.
             let is_still_a_vip = desired.has_lease(&vip);
             if !is_still_a_vip {
                 self.lease_indices.release(&vip);

@@ -70,15 +70,17 @@ impl Guard {
         tables.filter(|(_, v4)| self.vips.iter().any(|vip| vip.is_ipv4() == *v4))
     }
 
-    /// Adds two nftables sets for one IP version: the guarded VIPs, and those of their ports that stay open.
-    fn add_sets(&self, batch: &mut Batch, table: Table<'_>, v4: bool) {
-        batch.add_set(table, address_set(VIPS, v4));
-        batch.add_set(table, port_set(PORTS, v4));
+    /// Adds two nftables sets for one IP version: the VIPs that drop new connections to ports without a Service, and
+    /// the ports that stay open.
+    fn add_sets(&self, batch: &mut Batch, table: Table<'_>, is_ipv4: bool) {
+        batch.add_set(table, address_set(VIPS, is_ipv4));
+        batch.add_set(table, port_set(PORTS, is_ipv4));
 
-        for vip in self.vips.iter().filter(|vip| vip.is_ipv4() == v4) {
+        for vip in self.vips.iter().filter(|vip| vip.is_ipv4() == is_ipv4) {
             batch.add_key(table, VIPS, &octets(vip));
         }
-        for &(vip, port, protocol) in self.ports.iter().filter(|(vip, ..)| vip.is_ipv4() == v4) {
+        for &(vip, port, protocol) in self.ports.iter().filter(|(vip, ..)| vip.is_ipv4() == is_ipv4)
+        {
             batch.add_key(table, PORTS, &key(vip, port, protocol));
         }
     }

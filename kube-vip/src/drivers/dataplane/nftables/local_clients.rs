@@ -79,8 +79,17 @@ impl LocalClientRules {
         let no_leases = LeasesByIndex::new();
         let fence = FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() };
         let now = ClockReading::now();
-        let owned = false;
-        balance::replace_all(&mut batch, &self.name, wanted, &fence, &no_leases, owned, now);
+        // Each write uses a new netlink socket, so the tables cannot be reserved for one.
+        let is_owned_by_socket = false;
+        balance::replace_all(
+            &mut batch,
+            &self.name,
+            wanted,
+            &fence,
+            &no_leases,
+            is_owned_by_socket,
+            now,
+        );
         batch
     }
 

@@ -84,8 +84,8 @@ struct State {
     /// The leases in flight, including those of failed writes that may still have been applied.
     in_flight_leases: LeasesByIndex,
     requested_changes: u64,
-    /// The number of requested changes that the writer has attempted.
-    attempted_changes: u64,
+    /// The number of the last requested change that the writer has attempted.
+    last_attempted_change: u64,
     /// A caller is waiting, so the write must not be delayed.
     is_urgent: bool,
     /// The error of the last write.
@@ -109,7 +109,7 @@ impl State {
 
     /// If the only pending change is that some leases have ended, returns their indices, so that a small nftables
     /// transaction suffices. Returns `None` if no lease has ended, or anything else needs writing.
-    fn pending_endings(&self) -> Option<Vec<u32>> {
+    fn pending_lease_endings(&self) -> Option<Vec<u32>> {
         let now = boot_time();
         let mut ended = Vec::new();
         for (index, lease) in &self.requested_leases {
@@ -137,19 +137,20 @@ impl State {
         self.written_leases.values().any(|lease| lease.until != u64::MAX && lease.holds_at(now))
     }
 
-    /// Copies the state that the writer thread must write to nftables, and marks its leases as in flight. If a retry of
-    /// the load balancing rules was requested, makes `writer` forget that the kernel has rejected them.
+    /// Copies the state that the writer thread must write to nftables: the VIPs and interfaces (`spec`), their leases,
+    /// and the load balancing rules. Marks the leases as in flight.
     fn take_request(&mut self, writer: &mut Writer) -> WriteRequest {
         self.is_urgent = false;
         let request = WriteRequest {
             spec: self.spec.clone(),
             leases: self.requested_leases.clone(),
             balancer: self.balancer.clone(),
-            ended_indices: self.pending_endings(),
+            ended_lease_indices: self.pending_lease_endings(),
             change_number: self.requested_changes,
             is_removing_rules: self.is_removing_rules,
         };
 
+        // The writer skips load balancing rules that the kernel has rejected. Clearing that record makes it try again.
         if std::mem::take(&mut self.retry_balancer) {
             writer.rejected = None;
         }
@@ -168,6 +169,9 @@ impl State {
     }
 
     /// Records the outcome of the writer thread's attempt at `request`, for the callers that wait for it.
+    ///
+    /// This includes two facts from `writer`: why the kernel has rejected the load balancing rules, if it has, and at
+    /// which netfilter hook the rules that block announcements are installed.
     fn record_attempt(
         &mut self,
         request: WriteRequest,
@@ -175,7 +179,7 @@ impl State {
         writer: &Writer,
     ) {
         self.balancer_error = writer.rejected.as_ref().map(|rejected| rejected.reason.clone());
-        self.attempted_changes = request.change_number;
+        self.last_attempted_change = request.change_number;
         match result {
             Ok(()) if request.is_removing_rules => self.record_success(LeasesByIndex::new()),
             Ok(()) => self.record_success(request.leases),
@@ -189,7 +193,7 @@ impl State {
         let message = "another agent has the rules".to_owned();
         self.failure = Some(Failure { kind: io::ErrorKind::Other, message });
         // A caller waits only until this counter reaches the number of its request.
-        self.attempted_changes = u64::MAX;
+        self.last_attempted_change = u64::MAX;
     }
 
     /// Records that the kernel now has the leases in `written`, and logs the end of any earlier failure.
@@ -220,8 +224,8 @@ struct WriteRequest {
     spec: FenceSpec,
     leases: LeasesByIndex,
     balancer: Option<Arc<BalancerSpec>>,
-    /// See [`State::pending_endings`].
-    ended_indices: Option<Vec<u32>>,
+    /// See [`State::pending_lease_endings`].
+    ended_lease_indices: Option<Vec<u32>>,
     /// The number of requested changes that this covers.
     change_number: u64,
     is_removing_rules: bool,
@@ -236,7 +240,7 @@ impl WriteRequest {
             return writer.remove_all();
         }
         // Ending leases alone needs only a small transaction. If that fails, everything is written.
-        if let Some(indices) = &self.ended_indices
+        if let Some(indices) = &self.ended_lease_indices
             && writer.try_end_leases(&self.spec, indices)
         {
             return Ok(());
@@ -419,7 +423,7 @@ impl Shared {
 
         let (state, wait_result) = self
             .done
-            .wait_timeout_while(state, timeout, |state| state.attempted_changes < change_number)
+            .wait_timeout_while(state, timeout, |state| state.last_attempted_change < change_number)
             .unwrap_or_else(PoisonError::into_inner);
         if wait_result.timed_out() {
             let text = format!("nftables update timed out after {timeout:?}");
@@ -437,7 +441,7 @@ impl Shared {
     /// clock's offset from boot time when they were written.
     fn wait_for_change(&self, wall_offset: u64) -> MutexGuard<'_, State> {
         let mut state = self.lock();
-        while state.requested_changes == state.attempted_changes {
+        while state.requested_changes == state.last_attempted_change {
             // Unless a lease in the kernel has yet to expire, the clock need not be polled.
             if !state.has_upcoming_deadline() {
                 state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -511,13 +515,17 @@ pub(crate) fn remove_leftovers(instance: &str) -> Result<bool, NetfilterError> {
     }
 }
 
-/// Deletes an instance's nftables tables, and returns whether there were any. The fence, the tables that block VIPs
-/// without a lease, is deleted last.
+/// Deletes an instance's nftables tables, and returns whether there were any.
+///
+/// The fence tables block the VIPs without a lease. They are deleted last, so that they protect for as long as
+/// possible.
 fn remove_tables(
     filter: &Filter,
     fence_name: &str,
     balancer_name: &str,
 ) -> Result<bool, NetfilterError> {
+    // Besides the load balancing tables, there may be a temporary copy of them, the guard that closes the unused ports
+    // of VIPs, and the table that traces test packets.
     let balancer_copy_name = copy_name(balancer_name);
     let guard_name = guard::name(fence_name);
     let trace_name = format!("{fence_name}.{TRACE}");

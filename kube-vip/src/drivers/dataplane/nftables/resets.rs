@@ -58,7 +58,8 @@ impl ResetRules {
 }
 
 /// Recreates an nftables table with one rule, which resets TCP segments whose TTL is `REFUSED_TTL`. The eBPF programs
-/// give that TTL to the segments that they want reset, because the host's firewall might otherwise drop them.
+/// mark a segment with that TTL to have it reset. The rule runs before the host's firewall, which might drop the
+/// segment before the kernel could send a reset.
 fn write_reset_table(filter: &Filter, table: Table<'_>) -> Result<(), NetfilterError> {
     const IPV4_TTL_OFFSET: u32 = 8;
     const IPV6_HOP_LIMIT_OFFSET: u32 = 7;
@@ -72,8 +73,9 @@ fn write_reset_table(filter: &Filter, table: Table<'_>) -> Result<(), NetfilterE
     let reset = [Expression::Reject(RejectWith::Reset)];
 
     let mut batch = Batch::new();
-    let owned = false;
-    batch.recreate_table(table, owned);
+    // The table is not reserved for our netlink socket, so other processes can change or remove it.
+    let is_owned_by_socket = false;
+    batch.recreate_table(table, is_owned_by_socket);
     batch.add_chain(table, CHAIN, Some(Hook::InputFirst));
     batch.add_rule(table, CHAIN, &[&has_refused_ttl[..], &is_tcp, &reset].concat());
     filter.change(batch)

@@ -198,13 +198,14 @@ fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
     batch.add_chain(table, CLAIMS, Some(hook));
 
     // Each matcher leaves the claimed address in the first register, for the lookups below.
-    for Claim { v4, matcher } in claims(table.family) {
-        let check_lease_if_held = [Expression::Map(Register::One, held_map(v4))];
+    for Claim { v4: is_ipv4, matcher } in claims(table.family) {
+        let check_lease_if_held = [Expression::Map(Register::One, held_map(is_ipv4))];
         batch.add_rule(table, CLAIMS, &[&matcher[..], &check_lease_if_held].concat());
 
-        let is_vip = [Expression::In(Register::One, vip_set(v4))];
+        let is_vip = [Expression::In(Register::One, vip_set(is_ipv4))];
         let discard = [Expression::Do(Verdict::Drop)];
-        // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
+        // `UNLESS_EXPIRED` concerns the table's own lifetime, and not a lease. It disables the rule once a dead agent
+        // has stopped refreshing the table. The agent's addresses have a shorter lifetime, and are gone by then.
         batch.add_rule(table, CLAIMS, &[&matcher[..], &is_vip, &UNLESS_EXPIRED, &discard].concat());
     }
 }
@@ -335,7 +336,8 @@ pub(super) fn end_leases(
     }
 }
 
-/// The matches for the outgoing packets that tell the network that this host has an address, in a table of this family.
+/// Returns a match for each kind of claim that a table of this family can see. A claim is an outgoing packet that shows
+/// that this host has an address.
 ///
 /// ARP is matched by its sender address, and ICMP by its source address. That covers neighbour advertisements, because
 /// the kernel (`ndisc_send_na` in net/ipv6/ndisc.c) and the agent use the advertised address as their source.
@@ -346,7 +348,7 @@ fn claims(family: Family) -> Vec<Claim> {
 
     match family {
         Family::Arp => vec![Claim::arp()],
-        // IPv4 VIPs are handled in the ARP table, so this is never called for an IPv4 table.
+        // `Ipv4` is listed only to make the match complete. It never occurs, since the ARP table handles IPv4 VIPs.
         Family::Ipv4 | Family::Ipv6 => vec![Claim::icmpv6()],
         Family::Device => vec![
             Claim::arp().with_ethertype(ETHERTYPE_ARP),

@@ -95,27 +95,27 @@ fn name(instance: &str) -> String {
 /// chain that checks its lease's deadline. Otherwise they are dropped.
 pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: &FenceSpec) {
     let mark = Tunnel::MARK.to_ne_bytes();
-    let has_tunnel_mark = match_meta(Meta::Mark, &mark);
-    let is_udp = match_protocol(Protocol::Udp);
+    let match_tunnel_mark = match_meta(Meta::Mark, &mark);
+    let match_udp = match_protocol(Protocol::Udp);
     let discard = [Expression::Do(Verdict::Drop)];
 
-    // For tunnels, the number that `spec` has for each VIP is the tunnel's listen port.
+    // `spec` maps each VIP to its lease index. A tunnel uses its listen port as that index.
     for (vip, listen_port) in &spec.vips {
         let listen_port = (*listen_port as u16).to_be_bytes();
-        let is_from_listen_port = [
+        let match_listen_port = [
             load_source_port(Register::One),
             Expression::Compare(Register::One, Comparison::Equal, &listen_port),
         ];
-        let is_from_tunnel = [has_tunnel_mark, is_udp, is_from_listen_port].concat();
+        let match_tunnel = [match_tunnel_mark, match_udp, match_listen_port].concat();
 
-        // An encrypted packet does not show its VIP, so the key for the map of held VIPs is a constant.
+        // An encrypted packet does not show its VIP. So the rule itself puts the VIP into a register, to look it up.
         let address = octets(vip);
         let check_lease_if_held = [
             Expression::Put(Register::One, &address),
             Expression::Map(Register::One, held_map(vip.is_ipv4())),
         ];
 
-        batch.add_rule(table, chain, &[&is_from_tunnel[..], &check_lease_if_held].concat());
-        batch.add_rule(table, chain, &[&is_from_tunnel[..], &discard].concat());
+        batch.add_rule(table, chain, &[&match_tunnel[..], &check_lease_if_held].concat());
+        batch.add_rule(table, chain, &[&match_tunnel[..], &discard].concat());
     }
 }

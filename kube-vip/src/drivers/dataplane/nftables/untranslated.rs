@@ -22,6 +22,8 @@ impl Untranslated {
         let mut balanced_vips = BTreeSet::new();
         let mut new_frontends = BTreeSet::new();
         for &(address, port, protocol) in desired.frontends.keys() {
+            // This host gets and balances the clients of a VIP that is assigned to one of its interfaces (`held`), or
+            // that the election has granted to it.
             let is_balanced =
                 desired.vips.get(&address).is_some_and(|vip| vip.held || vip.grant.is_some());
             if !is_balanced {

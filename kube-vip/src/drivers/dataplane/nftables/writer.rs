@@ -60,6 +60,7 @@ impl Writer {
 
         let affects_any_vip =
             spec.vips.values().any(|index| lease_indices.binary_search(index).is_ok());
+        // The transaction would be empty, so leave this case to the full write.
         if !affects_any_vip {
             return false;
         }

@@ -29,7 +29,7 @@ struct Parser<'a> {
     selector: Selector,
     targets: Vec<String>,
     /// The previous expression has loaded the IP version.
-    has_loaded_family: bool,
+    has_just_loaded_family: bool,
     is_ipv4: Option<bool>,
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn parse_rule(
         loaded_fields: Vec::new(),
         selector: Selector::default(),
         targets: Vec::new(),
-        has_loaded_family: false,
+        has_just_loaded_family: false,
         is_ipv4: None,
     };
 
@@ -79,7 +79,7 @@ impl Parser<'_> {
         const FIB_BY_DESTINATION: u32 = 1 << 1;
 
         // A comparison right after a load of the address family tests the IP version.
-        let follows_family_load = std::mem::take(&mut self.has_loaded_family);
+        let follows_family_load = std::mem::take(&mut self.has_just_loaded_family);
         match name {
             // These neither test nor load a field of interest. Some overwrite registers.
             "counter" | "log" | "byteorder" => {}
@@ -157,6 +157,8 @@ impl Parser<'_> {
     ///
     /// A load may be shorter than its field, because `nft` matches a prefix such as a /24 by loading only three bytes.
     /// It may also be longer, because `nft` merges the loads of adjacent fields.
+    ///
+    /// `Field::Address4`, `Field::Address6` and `Field::Port` are those of the destination.
     fn record_payload_load(&mut self, body: &[u8]) -> Option<()> {
         const LINK: u32 = 0;
         const NETWORK: u32 = 1;
@@ -174,7 +176,8 @@ impl Parser<'_> {
         const SOURCE_PORT: u32 = 0;
         const DESTINATION_PORT: u32 = 2;
 
-        let register = self.clear_destination_register(body, nfta::PAYLOAD_DREG)?;
+        // This is the byte offset at which the load begins in the registers.
+        let register_byte = self.clear_destination_register(body, nfta::PAYLOAD_DREG)?;
         let length = number(body, nfta::PAYLOAD_LEN)? as usize;
         let header = number(body, nfta::PAYLOAD_BASE)?;
         let header_offset = number(body, nfta::PAYLOAD_OFFSET)?;
@@ -184,26 +187,27 @@ impl Parser<'_> {
             (LINK, SOURCE_MAC, _) | (LINK, DESTINATION_MAC, 7..) => {
                 self.selector.reads_source_mac = true;
             }
+            // A single byte at the offset of the IPv6 source is left out, because that is also IPv4's TTL.
             (NETWORK, IPV4_SOURCE, 1..=4) | (NETWORK, IPV6_SOURCE, 2..=16) => {
-                self.record_load(register, Field::Source, length);
+                self.record_load(register_byte, Field::Source, length);
             }
             // One load of both the source and the destination address.
             (NETWORK, IPV4_SOURCE, 5..=8) => {
-                self.record_load(register, Field::Source, 4);
-                self.record_load(register + 4, Field::Address4, length - 4);
+                self.record_load(register_byte, Field::Source, 4);
+                self.record_load(register_byte + 4, Field::Address4, length - 4);
             }
             (NETWORK, IPV4_DESTINATION, 1..=4) => {
-                self.record_load(register, Field::Address4, length);
+                self.record_load(register_byte, Field::Address4, length);
             }
             (NETWORK, IPV6_DESTINATION, 1..=16) => {
-                self.record_load(register, Field::Address6, length);
+                self.record_load(register_byte, Field::Address6, length);
             }
             (NETWORK, IPV6_NEXT_HEADER | IPV4_PROTOCOL, 1) => {
-                self.record_load(register, Field::Protocol, 1);
+                self.record_load(register_byte, Field::Protocol, 1);
             }
-            (TRANSPORT, DESTINATION_PORT, 2) => self.record_load(register, Field::Port, 2),
+            (TRANSPORT, DESTINATION_PORT, 2) => self.record_load(register_byte, Field::Port, 2),
             // One load of both ports, of which only the destination matters.
-            (TRANSPORT, SOURCE_PORT, 4) => self.record_load(register + 2, Field::Port, 2),
+            (TRANSPORT, SOURCE_PORT, 4) => self.record_load(register_byte + 2, Field::Port, 2),
             _ => {}
         }
         Some(())
@@ -237,14 +241,16 @@ impl Parser<'_> {
     }
 
     /// Records a `meta` expression that loads the IP version or the transport protocol into a register, so that a later
-    /// comparison of that register can be understood.
+    /// comparison can be understood.
     fn record_meta_load(&mut self, body: &[u8]) -> Option<()> {
         const NFPROTO: u32 = 15;
         const L4PROTO: u32 = 16;
 
         let register = self.clear_destination_register(body, nfta::META_DREG)?;
         let key = number(body, nfta::META_KEY)?;
-        self.has_loaded_family = key == NFPROTO;
+        // The IP version is understood only if the very next expression compares it, so a flag is enough. The protocol
+        // can also be part of a set key, so its register is recorded.
+        self.has_just_loaded_family = key == NFPROTO;
         if key == L4PROTO {
             self.record_load(register, Field::Protocol, Field::Protocol.length());
         }
@@ -322,29 +328,32 @@ impl Parser<'_> {
         const VERDICT_REGISTER: u32 = 0;
 
         let name = text(body, nfta::LOOKUP_SET)?;
-        let offset = register_offset(body, nfta::LOOKUP_SREG)?;
+        let key_register_offset = register_offset(body, nfta::LOOKUP_SREG)?;
         let is_negated =
             number(body, nfta::LOOKUP_FLAGS).is_some_and(|flags| flags & INVERTED != 0);
         let is_verdict_map = number(body, nfta::LOOKUP_DREG) == Some(VERDICT_REGISTER);
         // Anonymous sets have names like `__set0`.
         let is_anonymous = name.starts_with("__");
 
-        let fields = self.fields_from(offset);
+        // These packet fields were loaded into the registers that form the key.
+        let fields = self.fields_from(key_register_offset);
         // All fields but the source describe the destination: its address, port and protocol.
         let tests_destination = fields.iter().any(|loaded| loaded.field != Field::Source);
         let set =
             if tests_destination || is_verdict_map { (self.list_set)(name) } else { Rc::default() };
 
         // The elements of a named set can change at any time without notice, through packets or timeouts. So the rule
-        // counts as not fully understood ("opaque"), and a set of addresses may come to include the host's own.
+        // counts as not fully understood ("opaque"), and a set of addresses may come to include the host's own
+        // (`may_mean_host`).
         if tests_destination && !is_anonymous {
             self.selector.is_opaque = true;
             self.selector.may_mean_host |= fields.iter().any(|loaded| loaded.field.is_address());
         }
-        self.add_condition(offset, &set.elements, is_negated);
+        self.add_condition(key_register_offset, &set.elements, is_negated);
 
         if is_verdict_map {
             self.selector.action = Action::Branch;
+            // `targets` are the chains to which the rule may jump.
             self.targets.extend_from_slice(&set.chains);
         }
         Some(())
@@ -382,7 +391,8 @@ impl Parser<'_> {
     }
 
     /// Records in the rule's summary (`self.selector`) that it tests whether some packet fields lie in one of `ranges`,
-    /// or in none if `is_negated`. The fields are those in the registers from the byte `offset` on.
+    /// or in none if `is_negated`. The tested value begins at byte `offset` of the registers, and consists of the
+    /// fields that were loaded there.
     fn add_condition(&mut self, offset: usize, ranges: &[Bounds], is_negated: bool) {
         self.selector.is_conditional = true;
 
@@ -393,7 +403,7 @@ impl Parser<'_> {
                 Field::Source if is_negated => self.selector.sources = Sources::Unlisted,
                 Field::Source => self.selector.sources = Sources::Listed,
                 // The summary can negate only addresses. A negated port marks it as incomplete ("opaque"), and a
-                // negated protocol is ignored.
+                // negated protocol is ignored, so that the rule seems to match every protocol.
                 Field::Port if is_negated => self.selector.is_opaque = true,
                 Field::Protocol if is_negated => {}
                 _ => destination_fields.push(loaded),
@@ -403,6 +413,7 @@ impl Parser<'_> {
             return;
         }
 
+        // A region is a range of destination addresses, ports and protocols.
         let mut regions = Vec::new();
         for range in ranges.iter().take(MAX_REGIONS) {
             regions.push(destination_region(&destination_fields, range));

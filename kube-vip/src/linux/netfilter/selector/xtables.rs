@@ -65,18 +65,21 @@ fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     let mut selector = Selector::default();
     // A structure of only zeros matches every packet.
     selector.is_conditional = has_nonzero_byte(ip);
-    // The rule applies only to the sources that it lists, or, if inverted, only to all others.
+    // The rule applies only to the sources that it lists, or, if inverted, only to all others. The summary keeps just
+    // that distinction, and not the addresses.
     if has_nonzero_byte(source_mask) {
         let is_inverted = inversion_flags & INVERTED_SOURCE != 0;
         selector.sources = if is_inverted { Sources::Unlisted } else { Sources::Listed };
     }
 
-    // The rule's destinations form a single region: a range of addresses and of protocols, at first unrestricted.
+    // A region is a range of destination addresses and protocols. It starts unrestricted, and is narrowed below.
     let mut region = Region::default();
     if has_nonzero_byte(destination_mask) {
         address_field.restrict_to_prefix(&mut region, destination, destination_mask);
+        // This flag concerns only the destination address.
         selector.is_negated = inversion_flags & INVERTED_DESTINATION != 0;
     }
+    // A region cannot express "all protocols but one", so an inverted protocol leaves it unrestricted.
     if protocol != 0 && inversion_flags & INVERTED_PROTOCOL == 0 {
         region.protocols = Some(protocol..=protocol);
     }
@@ -109,20 +112,26 @@ pub(super) fn add_match(selector: &mut Selector, name: &str, info: &[u8]) {
 /// Records what an iptables target (`-j name`) does in `selector`, the summary of its rule. `info` is the target's
 /// kernel structure. An unknown target is assumed to change the packet.
 pub(super) fn add_target(selector: &mut Selector, name: &str, info: &[u8]) {
+    // The info of `CT` is a `struct xt_ct_target_info`, with 16 bits of flags and the name of a conntrack helper.
+    const CT_FLAGS_OFFSET: usize = 0;
     const CT_NOTRACK: u16 = 1;
-    const CT_HELPER_OFFSET: usize = 12;
+    const CT_HELPER_NAME_OFFSET: usize = 12;
 
     // With `NFQUEUE`, a process decides, so the rule alone does not tell the outcome.
     selector.is_opaque |= name == "NFQUEUE";
     selector.action = match name {
         "LOG" | "NFLOG" | "TRACE" => Action::None,
         "REJECT" => Action::Deny,
+        // Like a jump to another chain, this leaves the decision to something else.
         "NFQUEUE" => Action::Branch,
         "NOTRACK" => Action::DisableTracking,
-        "CT" if u16_at(info, 0).is_some_and(|flags| flags & CT_NOTRACK != 0) => {
+        "CT" if u16_at(info, CT_FLAGS_OFFSET).is_some_and(|flags| flags & CT_NOTRACK != 0) => {
             Action::DisableTracking
         }
-        "CT" if info.get(CT_HELPER_OFFSET).is_some_and(|byte| *byte != 0) => Action::AssignHelper,
+        // The helper's name is a C string, which is empty if its first byte is zero.
+        "CT" if info.get(CT_HELPER_NAME_OFFSET).is_some_and(|byte| *byte != 0) => {
+            Action::AssignHelper
+        }
         _ => Action::Change,
     };
 }
