@@ -18,13 +18,13 @@ const HANDOVER_TIME: Duration = Duration::from_millis(1500);
 pub(super) struct Carrier {
     policy: LinkDownPolicy,
     /// A shorter loss of carrier is tolerated, whatever the policy.
-    min_timeout: Duration,
+    min_grace_period: Duration,
     /// The uplink had a carrier at the last check.
     was_up: bool,
     outage: Option<Outage>,
     /// How long a standby that regains its carrier waits for the owner, which may have lost it too.
-    return_delay: Duration,
-    waits_until: Option<Instant>,
+    standby_delay: Duration,
+    standby_delay_end: Option<Instant>,
     /// The Lease's interfaces that had a carrier at the last check.
     up_interfaces: BTreeSet<String>,
     handover: Option<Handover>,
@@ -47,14 +47,16 @@ struct Outage {
 }
 
 impl Carrier {
+    /// Creates the carrier history of a host that has seen no carrier yet. `policy` decides whether it may own VIPs
+    /// without one.
     pub(super) fn new(policy: LinkDownPolicy) -> Self {
         Self {
             policy,
-            min_timeout: Duration::ZERO,
+            min_grace_period: Duration::ZERO,
             was_up: false,
             outage: None,
-            return_delay: Duration::ZERO,
-            waits_until: None,
+            standby_delay: Duration::ZERO,
+            standby_delay_end: None,
             up_interfaces: BTreeSet::new(),
             handover: None,
         }
@@ -64,11 +66,11 @@ impl Carrier {
     /// standby whose carrier returns waits as long, because the owner may have lost its carrier too.
     pub(super) fn set_failover_delay(&mut self, delay: Duration, is_owner: bool) {
         if is_owner {
-            self.min_timeout = delay;
-            self.return_delay = Duration::ZERO;
+            self.min_grace_period = delay;
+            self.standby_delay = Duration::ZERO;
         } else {
-            self.min_timeout = Duration::ZERO;
-            self.return_delay = delay;
+            self.min_grace_period = Duration::ZERO;
+            self.standby_delay = delay;
         }
     }
 
@@ -125,19 +127,20 @@ impl Carrier {
         has_other_owner: bool,
         now: Instant,
     ) -> bool {
-        let was_up = std::mem::replace(&mut self.was_up, is_up);
+        let had_carrier = std::mem::replace(&mut self.was_up, is_up);
         if is_up {
             // A standby that regains its carrier first waits for the owner, which may have lost it too.
             let ended_outage = self.outage.take();
             if ended_outage.is_some_and(|outage| outage.was_standby) {
-                self.waits_until = Some(now + self.return_delay);
+                self.standby_delay_end = Some(now + self.standby_delay);
             }
-            return self.waits_until.is_none_or(|time| time <= now);
+            return self.standby_delay_end.is_none_or(|time| time <= now);
         }
 
-        // Record the start of an outage, unless one is under way. A link that was never up gets no grace period.
-        let grace = if was_up { self.grace_period() } else { Duration::ZERO };
-        let was_standby = was_up && has_other_owner;
+        // Record the start of an outage, unless one is under way. A link that was never up gets no grace period, and
+        // its first carrier is not treated as a standby's return.
+        let grace = if had_carrier { self.grace_period() } else { Duration::ZERO };
+        let was_standby = had_carrier && has_other_owner;
         let outage = *self.outage.get_or_insert(Outage { since: now, grace, was_standby });
 
         let downtime = now.duration_since(outage.since);
@@ -145,18 +148,20 @@ impl Carrier {
             return true;
         }
 
-        // The policy may let a host without a carrier own the VIPs that no other host has taken.
-        let may_own_without_carrier = self.policy.alone && !has_other_owner;
+        // The policy may let a host without a carrier own the VIPs that no other host has taken. The other hosts first
+        // get `NO_CARRIER_DELAY` to take them.
+        let takes_unowned_vips = self.policy.alone;
+        let may_own_without_carrier = takes_unowned_vips && !has_other_owner;
         may_own_without_carrier && downtime >= outage.grace + NO_CARRIER_DELAY
     }
 
     /// For how long a loss of carrier is tolerated.
     fn grace_period(&self) -> Duration {
-        self.policy.patience.max(self.min_timeout)
+        self.policy.patience.max(self.min_grace_period)
     }
 
-    /// Time until a timeout may change this host's eligibility.
-    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
+    /// The time until the next timer expires that may change whether this host may own VIPs; `None` if none is running.
+    pub(super) fn time_until_change(&self, now: Instant) -> Option<Duration> {
         let mut deadlines = Vec::new();
         if let Some(outage) = self.outage {
             let grace_end = outage.since + outage.grace;
@@ -165,7 +170,7 @@ impl Carrier {
         if let Some(handover) = &self.handover {
             deadlines.extend([handover.start, handover.start + HANDOVER_TIME]);
         }
-        deadlines.extend(self.waits_until);
+        deadlines.extend(self.standby_delay_end);
 
         let next = deadlines.into_iter().filter(|deadline| now < *deadline).min()?;
         Some(next - now)
@@ -227,9 +232,9 @@ mod tests {
         let mut carrier = Carrier::new(policy);
         let now = Instant::now();
         carrier.update_eligibility(true, false, now);
-        assert_eq!(carrier.changes_in(now), None);
+        assert_eq!(carrier.time_until_change(now), None);
         carrier.update_eligibility(false, false, now);
-        let after = |seconds| carrier.changes_in(now + Duration::from_secs(seconds));
+        let after = |seconds| carrier.time_until_change(now + Duration::from_secs(seconds));
         let seconds = [after(0), after(30), after(33)].map(|it| it.map(|it| it.as_secs()));
         assert_eq!(seconds, [Some(30), Some(3), None]);
     }

@@ -37,7 +37,7 @@ impl Fixed {
     /// Takes ownership and starts renewing it. `heartbeat` is the time of the main loop's last iteration.
     pub fn start(config: &Config, fence: Fence, heartbeat: watch::Receiver<Instant>) -> Self {
         let owned = watch::Sender::new(Owned::new(config));
-        owned.borrow().offer(&fence);
+        owned.borrow().renew(&fence);
         let renewal = tokio::spawn(renew_periodically(fence.clone(), owned.subscribe(), heartbeat));
         Self { owned, fence, renewal }
     }
@@ -47,7 +47,7 @@ impl Election for Fixed {
     fn configure(&mut self, _before: &Config, config: &Config) {
         self.owned.send_replace(Owned::new(config));
         // A new VIP need not wait for the next renewal.
-        self.owned.borrow().offer(&self.fence);
+        self.owned.borrow().renew(&self.fence);
     }
 
     fn standings(&self, config: &Config) -> VipRoles {
@@ -86,7 +86,7 @@ impl Owned {
     }
 
     /// Tells the kernel that this host owns each VIP for another [`TERM`], or for ever on a single node.
-    fn offer(&self, fence: &Fence) {
+    fn renew(&self, fence: &Fence) {
         let end = boot_time() + TERM.as_nanos() as u64;
         let term = Term { epoch: EPOCH, until: if self.forever { u64::MAX } else { end } };
         for vip in &self.vips {
@@ -101,8 +101,8 @@ fn is_owner(config: &Config) -> bool {
     config.single_node || config.start_as_leader
 }
 
-/// Renews the ownership of the `owned` VIPs until the sender of that channel is dropped. It skips the renewal while the
-/// main loop has no `heartbeat`, so that a hung agent loses them.
+/// Periodically renews the ownership of the `owned` VIPs in the kernel. It skips the renewal while the main loop has no
+/// `heartbeat`, so that a hung agent loses them. Returns when the `owned` channel closes.
 async fn renew_periodically(
     fence: Fence,
     owned: watch::Receiver<Owned>,
@@ -120,7 +120,7 @@ async fn renew_periodically(
         let is_stalled = heartbeat.borrow().elapsed() > STALL_TIMEOUT;
         if !is_stalled {
             let owned = owned.borrow().clone();
-            owned.offer(&fence);
+            owned.renew(&fence);
         }
     }
 }

@@ -39,8 +39,11 @@ pub(super) struct Situation<'a> {
 impl LocalServer {
     /// Decides from the health of the local API server whether this host competes for the control plane's VIP.
     ///
-    /// While the server is down, this host gives others a head start (`Waits`). If it owns the VIP, it also releases it
-    /// (`Leaves`) once, for [`HANDOVER_TIMEOUT`], but may first keep it until another node's server has proved healthy.
+    /// While the server is up, this host acquires or keeps the VIP (`Takes`). While it is down, this host gives others
+    /// a head start (`Waits`).
+    ///
+    /// An owner whose server goes down may first keep the VIP until another node's server has proved healthy. It then
+    /// releases it (`Leaves`) for [`HANDOVER_TIMEOUT`], once per outage.
     pub(super) fn participation(
         &mut self,
         situation: Situation<'_>,
@@ -63,8 +66,9 @@ impl LocalServer {
             self.better_peer_since = None;
         }
 
-        // A server that was never up may not be meant to run on this node.
-        let may_release = self.was_up && situation.owns && self.released_at.is_none();
+        // If the server was never up, this node may not be meant to run one. Its absence is then no reason to release.
+        let owns_vip = situation.owns;
+        let may_release = self.was_up && owns_vip && self.released_at.is_none();
         if may_release {
             if self.awaits_better_peer(situation, now) {
                 return Participation::Takes;

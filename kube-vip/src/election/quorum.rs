@@ -54,9 +54,9 @@ pub struct Member {
     applied: watch::Receiver<Applied>,
     admin_client: watch::Sender<Option<AdminClient>>,
     messenger: watch::Sender<Option<Messenger>>,
-    receiver: Option<Arc<dyn Receiver>>,
+    message_handler: Option<Arc<dyn Receiver>>,
     /// Other hosts are preferred as owners.
-    is_reserve: bool,
+    defers_to_others: bool,
     /// Carrier state of the primary interface.
     carrier: Carrier,
     /// Whether this host can answer for VIPs.
@@ -96,12 +96,14 @@ impl Member {
         // Catch up with the leader first, or this host would start with backends that the other hosts exclude.
         node.catch_up(CATCH_UP_TIMEOUT).await;
 
+        // Get the node's channels: its status, the replicated state, admin commands, and messages to peers.
         let status = node.standing();
         let applied = node.applied();
         let admin_client = watch::Sender::new(Some(node.orders()));
         let messenger = watch::Sender::new(Some(node.post()));
         let eligible = watch::Sender::new(false);
         let watchdog = spawn_watchdog(&node, eligible.subscribe(), heartbeat.clone());
+        let discovers_peers = quorum.discovered;
 
         Ok(Self {
             secret: SecretWatcher::new(&quorum.secret, &settings.protection),
@@ -112,15 +114,15 @@ impl Member {
             applied,
             admin_client,
             messenger,
-            receiver: None,
-            is_reserve: false,
+            message_handler: None,
+            defers_to_others: false,
             carrier: Carrier::new(link_down_policy),
             eligible,
             heartbeat,
             watchdog,
             has_undecided_checks: false,
             restarted_at: Instant::now(),
-            absences: quorum.discovered.then(Absences::default),
+            absences: discovers_peers.then(Absences::default),
             last_claim,
         })
     }
@@ -161,19 +163,19 @@ impl Member {
         if let Some(node) = &self.node {
             node.set_receiver(Arc::clone(&receiver));
         }
-        self.receiver = Some(receiver);
+        self.message_handler = Some(receiver);
     }
 
-    /// The hosts that are members of the quorum but are missing from the configuration, sorted by name.
+    /// The hosts that are members of the quorum but that the configuration does not list, sorted by their IDs.
     pub fn unnamed(&self, config: &Config) -> Vec<Peer> {
         let applied = self.applied.borrow();
 
-        let mut unnamed = Vec::new();
+        let mut unconfigured = Vec::new();
         for host in applied.cluster.hosts.values() {
             if config.peers().any(|peer| peer.id == host.name) {
                 continue;
             }
-            unnamed.push(Peer {
+            unconfigured.push(Peer {
                 id: host.name.clone(),
                 addresses: host.addresses.iter().map(SocketAddr::ip).collect(),
                 port: host.addresses.first().map_or(config.local_peer.port, SocketAddr::port),
@@ -181,8 +183,8 @@ impl Member {
             });
         }
 
-        unnamed.sort_by(|a, b| a.id.cmp(&b.id));
-        unnamed
+        unconfigured.sort_by(|a, b| a.id.cmp(&b.id));
+        unconfigured
     }
 
     /// Whether a host only votes.
@@ -324,13 +326,15 @@ impl Member {
     fn attach(&mut self, node: Arc<Node>) {
         self.status = node.standing();
         self.applied = node.applied();
-        node.set_reserve(self.is_reserve);
+        node.set_reserve(self.defers_to_others);
 
-        self.admin_client.send_replace(Some(node.orders()));
-        if let Some(receiver) = &self.receiver {
+        let admin_client = node.orders();
+        self.admin_client.send_replace(Some(admin_client));
+        if let Some(receiver) = &self.message_handler {
             node.set_receiver(Arc::clone(receiver));
         }
-        self.messenger.send_replace(Some(node.post()));
+        let messenger = node.post();
+        self.messenger.send_replace(Some(messenger));
 
         self.watchdog = spawn_watchdog(&node, self.eligible.subscribe(), self.heartbeat.clone());
         self.node = Some(node);
@@ -373,34 +377,39 @@ impl Election for Member {
         self.status.borrow().role == node::Role::Leader
     }
 
+    /// The election state that is not specific to one VIP, for planning and for the status.
     fn summary(&self) -> Summary {
         Summary {
             can_hand_over: !self.status.borrow().holding.is_empty(),
+            // This field is about the main Kubernetes Lease, which a quorum does not have.
             leads: None,
             first_epoch: 1,
             seed: self.settings.protection.keyring().map(Keyring::seed),
+            // Warns if other users can read the secret file.
             notice: self.secret.exposure_warning(),
-            changes_in: self.carrier.changes_in(Instant::now()),
+            changes_in: self.carrier.time_until_change(Instant::now()),
         }
     }
 
-    /// This host may own VIPs only if its uplink allows it, its kernel enforces ownership deadlines (`fenced`), and it
-    /// is not leaving.
+    /// Tells the Raft node whether this host may own VIPs. It may only if its uplink allows it, its kernel enforces
+    /// ownership deadlines (`fenced`), and it is not leaving.
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
+        // A host without a carrier may be allowed to own VIPs, but only while no other host does.
         let roles = self.standings(config);
         let has_other_owner =
             roles.values().any(|role| matches!(role, VipRole::Follower { owner: Some(_) }));
         let has_carrier = eligibility.has_carrier(&config.interface);
-        let may_own = self.carrier.update_eligibility(has_carrier, has_other_owner, Instant::now());
+        let does_uplink_allow =
+            self.carrier.update_eligibility(has_carrier, has_other_owner, Instant::now());
 
-        let eligible = may_own && eligibility.fenced && !eligibility.leaving;
+        let eligible = does_uplink_allow && eligibility.fenced && !eligibility.leaving;
         self.eligible.send_if_modified(|old| std::mem::replace(old, eligible) != eligible);
     }
 
     fn set_priority(&mut self, _config: &Config, priority: Priority<'_>) {
-        self.is_reserve = priority.degraded || priority.catching_up;
+        self.defers_to_others = priority.degraded || priority.catching_up;
         if let Some(node) = &self.node {
-            node.set_reserve(self.is_reserve);
+            node.set_reserve(self.defers_to_others);
         }
     }
 
@@ -448,6 +457,8 @@ impl Election for Member {
 
 /// Builds the Raft node's settings from the configuration. Fails if the secret is unusable, or if this host has no
 /// address.
+///
+/// `last_claim` tracks the last time that another host answered for a VIP.
 fn node_settings(
     config: &Config,
     quorum: &Quorum,
@@ -476,8 +487,10 @@ fn node_settings(
         vips: elected_vips(config),
         protection,
         timing: quorum.timing,
+        // A host that is told to lead creates a cluster if no reachable peer has one.
         bootstrap: if config.start_as_leader { Bootstrap::Told } else { Bootstrap::Never },
         bootstrap_wait: BOOTSTRAP_WAIT,
+        // Before that, it probes the link for a host that already answers for a VIP.
         lookout: bootstrap_probe::for_config(config, last_claim),
     })
 }

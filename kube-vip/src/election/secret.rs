@@ -63,7 +63,7 @@ fn read_path(path: &Path) -> anyhow::Result<Secrets> {
 pub(super) struct SecretWatcher {
     keyring: Option<Keyring>,
     /// A warning if other users can read the secret file.
-    exposed: watch::Sender<Option<String>>,
+    permission_warning: watch::Sender<Option<String>>,
     task: Option<JoinHandle<()>>,
 }
 
@@ -71,7 +71,8 @@ impl SecretWatcher {
     /// Starts watching `source`, from which `protection` was loaded.
     pub(super) fn new(source: &SecretSource, protection: &Protection) -> Self {
         let keyring = protection.keyring().cloned();
-        let mut watcher = Self { keyring, exposed: watch::Sender::default(), task: None };
+        let mut watcher =
+            Self { keyring, permission_warning: watch::Sender::default(), task: None };
         watcher.start_watching(source);
         watcher
     }
@@ -91,21 +92,23 @@ impl SecretWatcher {
 
     /// A warning if other users can read the secret file.
     pub(super) fn exposure_warning(&self) -> Option<String> {
-        self.exposed.borrow().clone()
+        self.permission_warning.borrow().clone()
     }
 
-    /// Stops polling the previous source, and polls `source` if it is a file.
+    /// Stops polling the previous source. If `source` is a file and this host uses a secret (`keyring`), it warns if
+    /// other users can read the file, and starts polling it.
     fn start_watching(&mut self, source: &SecretSource) {
         if let Some(task) = self.task.take() {
             task.abort();
         }
-        self.exposed.send_replace(None);
+        self.permission_warning.send_replace(None);
 
         if let SecretSource::File(path) = source
             && let Some(keyring) = &self.keyring
         {
-            set_exposure_warning(&self.exposed, exposure(path));
-            let watcher = watch_file(path.clone(), keyring.clone(), self.exposed.clone());
+            set_exposure_warning(&self.permission_warning, exposure(path));
+            let watcher =
+                watch_file(path.clone(), keyring.clone(), self.permission_warning.clone());
             self.task = Some(tokio::spawn(watcher));
         }
     }
@@ -120,8 +123,12 @@ impl Drop for SecretWatcher {
 }
 
 /// Polls the secret file, and loads it into `keyring` once two reads in a row agree, because writes may not be atomic.
-/// `exposed` gets the warning about the file's permissions.
-async fn watch_file(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<String>>) {
+/// `permission_warning` gets the warning about the file's permissions.
+async fn watch_file(
+    path: PathBuf,
+    keyring: Keyring,
+    permission_warning: watch::Sender<Option<String>>,
+) {
     let mut previous = None;
     let mut logged_error = None;
     loop {
@@ -134,7 +141,7 @@ async fn watch_file(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Opti
             (secrets, exposure(&path))
         });
         let Ok((current, warning)) = reader.await else { continue };
-        set_exposure_warning(&exposed, warning);
+        set_exposure_warning(&permission_warning, warning);
 
         let is_stable = previous.as_ref() == Some(&current);
         if is_stable {
@@ -166,8 +173,11 @@ fn replace_secrets(keyring: &Keyring, secrets: Secrets) {
 }
 
 /// Stores the warning that other users can read the secret file, or clears it. A new warning is also logged.
-fn set_exposure_warning(exposed: &watch::Sender<Option<String>>, warning: Option<String>) {
-    exposed.send_if_modified(|current| {
+fn set_exposure_warning(
+    permission_warning: &watch::Sender<Option<String>>,
+    warning: Option<String>,
+) {
+    permission_warning.send_if_modified(|current| {
         if *current == warning {
             return false;
         }

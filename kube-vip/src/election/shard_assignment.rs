@@ -38,8 +38,9 @@ pub(super) fn shard_participations<'a>(
             target = failover_targets[index];
         }
 
-        let should_hold = target.is_none_or(|target| target == host);
-        participations.push(participation(host, holder, should_hold));
+        // Without a target no host is eligible. All compete then, so that the shard still gets a holder.
+        let should_compete = target.is_none_or(|target| target == host);
+        participations.push(participation(host, holder, should_compete));
     }
     participations
 }
@@ -65,29 +66,31 @@ pub(super) fn service_lease_participation<'a>(
 ) -> Participation {
     // The holder leaves the Lease only if another host is better suited.
     if holder == Some(host) {
-        let is_well_placed =
+        let meets_pod_preference =
             has_pod(pod_nodes, host) || !eligible.iter().any(|other| has_pod(pod_nodes, other));
-        let is_suited = is_well_placed && eligible.contains(host);
-        let should_hold = is_suited || eligible.is_empty();
-        return participation(host, holder, should_hold);
+        let is_suited = meets_pod_preference && eligible.contains(host);
+        // If no host is eligible, a release would leave the Lease without a holder.
+        let should_compete = is_suited || eligible.is_empty();
+        return participation(host, holder, should_compete);
     }
 
-    // Of the other hosts, only one tries to acquire a free Lease, to avoid conflicting API writes.
+    // Only one successor competes without delay when the Lease becomes free, to avoid conflicting API writes. If none
+    // is eligible, all hosts do.
     let others = eligible.iter().copied().filter(|other| Some(*other) != holder);
     let successor =
         others.max_by_key(|other| (has_pod(pod_nodes, other), tie_breaker(lease, other)));
-    let should_hold = successor.is_none_or(|successor| successor == host);
-    participation(host, holder, should_hold)
+    let should_compete = successor.is_none_or(|successor| successor == host);
+    participation(host, holder, should_compete)
 }
 
 fn has_pod(pod_nodes: Option<&BTreeSet<String>>, host: &str) -> bool {
     pod_nodes.is_some_and(|hosts| hosts.contains(host))
 }
 
-/// Turns the decision whether `host` should hold a Lease into an action. If it should not, it releases a Lease that it
-/// holds, and otherwise gives the other hosts a head start.
-fn participation(host: &str, holder: Option<&str>, should_hold: bool) -> Participation {
-    if should_hold {
+/// Turns the decision whether `host` should compete for a Lease into an action. If it should not, it releases a Lease
+/// that it holds, and otherwise gives the other hosts a head start.
+fn participation(host: &str, holder: Option<&str>, should_compete: bool) -> Participation {
+    if should_compete {
         Participation::Takes
     } else if holder == Some(host) {
         Participation::Leaves

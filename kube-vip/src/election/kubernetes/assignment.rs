@@ -9,19 +9,19 @@ use tokio::time::Instant;
 use super::ElectionStore;
 use super::candidacy::LeaseKey;
 use super::incumbents::Incumbents;
-use super::locality::{DedicatedLeases, Locality};
+use super::locality::{DedicatedLeases, NodeConstraints};
 use super::rebalance::Rebalancer;
 use crate::election::Placement;
 use crate::plan::{MoveCost, MoveCosts};
 
 #[derive(Default)]
 pub(super) struct Assignment {
-    pub(super) dedicated: DedicatedLeases,
+    pub(super) dedicated_leases: DedicatedLeases,
     pub(super) placement: Placement,
     /// `None` until they are known.
     pub(super) costs: Option<MoveCosts>,
     pub(super) rebalancer: Option<Rebalancer>,
-    pub(super) incumbents: Incumbents,
+    pub(super) previous_owners: Incumbents,
 }
 
 impl Assignment {
@@ -35,18 +35,23 @@ impl Assignment {
         // The rebalancer spreads the Leases over the nodes. Without one, this host competes for all of them.
         let mut participations: BTreeMap<_, _> = match &mut self.rebalancer {
             Some(rebalancer) => rebalancer
-                .participations(&self.dedicated, &self.placement, &holder)
+                .participations(&self.dedicated_leases, &self.placement, &holder)
                 .into_iter()
                 .collect(),
-            None => {
-                self.dedicated.keys().map(|lease| (lease.clone(), Participation::Takes)).collect()
-            }
+            None => self
+                .dedicated_leases
+                .keys()
+                .map(|lease| (lease.clone(), Participation::Takes))
+                .collect(),
         };
 
         self.cancel_costly_moves(store, &mut participations);
 
-        for (lease, locality) in &self.dedicated {
-            if let Some(forced) = self.forced_participation(store.node(), lease, locality, &holder)
+        // The Lease of a single Service or pool may override that: it can exclude this host, or be reserved for the
+        // node that already has its addresses.
+        for (lease, constraints) in &self.dedicated_leases {
+            if let Some(forced) =
+                self.forced_participation(store.node(), lease, constraints, &holder)
             {
                 participations.insert(lease.clone(), forced);
             }
@@ -60,17 +65,18 @@ impl Assignment {
         &self,
         host: &str,
         lease: &LeaseName,
-        locality: &Locality,
+        constraints: &NodeConstraints,
         holder: impl Fn(&LeaseName) -> Option<String>,
     ) -> Option<Participation> {
-        if !self.is_eligible(host, locality) {
-            // Like Go kube-vip, release it even if no node can take over: holding it would serve no client.
+        if !self.is_eligible(host, constraints) {
+            // The Lease's node rules exclude this host, or it lacks a required Pod. Like Go kube-vip, release the Lease
+            // even if no node can take over: holding it would serve no client.
             return Some(Participation::Leaves);
         }
 
         // If an edit has just moved addresses to this Lease, it is reserved for the node that already has them. The
         // other nodes stay out until that node holds it.
-        let reserved_for = self.reserved_for(lease, locality)?;
+        let reserved_for = self.reserved_for(lease, constraints)?;
         if reserved_for == host {
             Some(Participation::Takes)
         } else if holder(lease).as_deref() != Some(reserved_for) {
@@ -81,6 +87,7 @@ impl Assignment {
     }
 
     /// Keeps the Leases that this host would leave only for better placement, if moving them would end connections.
+    /// `store` maps a Lease's name to the key under which that cost is recorded.
     fn cancel_costly_moves(
         &self,
         store: &ElectionStore,
@@ -90,6 +97,7 @@ impl Assignment {
             let is_optional_move =
                 *participation == Participation::Leaves && self.is_move_optional(lease);
             if is_optional_move && self.move_may_end_connections(&store.key(lease.clone())) {
+                // A holder that `Takes` its Lease keeps it.
                 *participation = Participation::Takes;
             }
         }
@@ -105,7 +113,7 @@ impl Assignment {
         if rebalancer.is_only_cordoned() {
             return true;
         }
-        !rebalancer.is_last_resort() && self.dedicated.contains_key(lease)
+        !rebalancer.is_last_resort() && self.dedicated_leases.contains_key(lease)
     }
 
     /// Whether a move of the Lease may end connections.
@@ -114,28 +122,30 @@ impl Assignment {
     }
 
     /// Whether `node` may hold a Lease: the Lease's node rules admit it, and it has a Pod if one is required.
-    fn is_eligible(&self, node: &str, locality: &Locality) -> bool {
-        let pods = locality.pod_nodes(&self.placement, Some(node));
-        locality.score(node).is_some() && pods.is_none_or(|pods| !pods.excludes(node))
+    fn is_eligible(&self, node: &str, constraints: &NodeConstraints) -> bool {
+        let pods = constraints.pod_nodes(&self.placement, Some(node));
+        constraints.score(node).is_some() && pods.is_none_or(|pods| !pods.excludes(node))
     }
 
-    /// The node for which `lease` is briefly reserved, because an edit has just moved addresses that it owns to that
-    /// Lease. `None` if there is none, or if it must not keep them.
-    fn reserved_for(&self, lease: &LeaseName, locality: &Locality) -> Option<&str> {
-        let node = self.incumbents.get(lease, Instant::now())?;
+    /// The node for which `lease` is briefly reserved. When an edit moves addresses to another Lease, their owner gets
+    /// that Lease first, so that they stay on its node.
+    ///
+    /// Returns `None` without such an edit, or if the Lease's `constraints` call for another node.
+    fn reserved_for(&self, lease: &LeaseName, constraints: &NodeConstraints) -> Option<&str> {
+        let node = self.previous_owners.get(lease, Instant::now())?;
 
         // If the node rules prefer another node, the addresses move there at once, unless a Service could lose
         // connections.
         let yields_to_preferred_node =
-            self.are_service_moves_free() && locality.prefers_other(node);
-        if !self.is_eligible(node, locality) || yields_to_preferred_node {
+            self.do_connections_survive_moves() && constraints.prefers_other(node);
+        if !self.is_eligible(node, constraints) || yields_to_preferred_node {
             return None;
         }
         Some(node)
     }
 
     /// Whether it is known that no move of a Lease would end a Service's connections.
-    fn are_service_moves_free(&self) -> bool {
+    fn do_connections_survive_moves(&self) -> bool {
         let Some(costs) = &self.costs else { return false };
         costs.values().all(|cost| *cost == MoveCost::ControlPlane)
     }

@@ -79,20 +79,23 @@ impl ElectionStore {
             Self::Lease { settings, .. } => {
                 if let Some(lease) = lease {
                     settings.lease = lease.clone();
+                    // The configured annotations are written on the main Lease only.
                     settings.annotations.clear();
                 }
 
                 // The first of several shards publishes their number, so that nodes with another number notice.
-                settings.number = match shards {
+                let shard_count = match shards {
                     Some(shards) if shards.number > 1 && shards.first == settings.lease => {
                         Some(shards.number)
                     }
                     _ => None,
                 };
+                settings.number = shard_count;
 
-                let is_one_of_many = lease.is_some() || settings.number.is_some();
+                let is_one_of_many = lease.is_some() || shard_count.is_some();
                 if is_one_of_many {
-                    // To limit the API load, the Leases share one watch, and renew only three times per deadline.
+                    // To limit the API load, the Leases share one watch (`many`), and renew only three times per
+                    // deadline.
                     settings.many = Some(shared_watch.clone());
                     let timing = &mut settings.timing;
                     timing.retry = timing.retry.max(timing.renew / 3);

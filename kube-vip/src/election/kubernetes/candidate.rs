@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::ElectionStore;
-use super::writer::{Tenure, Writer};
+use super::writer::{OwnershipWriter, Tenure};
 use crate::election::carrier::Carrier;
 use crate::election::watchdog::forward_eligibility;
 use crate::view::VipRole;
@@ -26,14 +26,14 @@ pub(super) struct Candidate {
     node: String,
     elector: Arc<Elector>,
     standing: watch::Receiver<lease::Standing>,
-    writer: Arc<Writer>,
+    writer: Arc<OwnershipWriter>,
     tenure: watch::Receiver<Tenure>,
     eligible: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
     /// Carrier state of the interfaces of this Lease's VIPs.
     pub(super) carrier: Carrier,
     /// Set if a stopping agent leaves the Lease to its successor on this host, for this long.
-    pub(super) restart_time: Option<Duration>,
+    pub(super) restart_grace: Option<Duration>,
 }
 
 /// Prevents overlapping ownership between nodes with different `svc_leases`.
@@ -51,17 +51,20 @@ pub(super) struct RequiredCount {
 }
 
 impl ShardGuard {
-    /// Spawns the tasks that keep this host from overlapping with nodes that use another number of shards
-    /// (`svc_leases`). One checks for such nodes after each acquisition. For all but the first shard, another bars this
-    /// host from the election while the first shard advertises another number.
+    /// Spawns the tasks that keep this host from owning an address together with a node that spreads the addresses over
+    /// a different number of Leases, or shards (`svc_leases`).
+    ///
+    /// The first task checks for such nodes after each acquisition. The second keeps this host out of the election
+    /// while the first shard advertises a different number.
     fn spawn_tasks(
         self,
-        writer: &Arc<Writer>,
+        writer: &Arc<OwnershipWriter>,
         elector: &Arc<Elector>,
         is_in_group: bool,
     ) -> Vec<JoinHandle<()>> {
         let mut tasks = vec![tokio::spawn(enable_vips_when_safe(Arc::clone(writer), self.checker))];
 
+        // The first shard has no required count, because it is the one that advertises the number.
         if let Some(required) = self.required_count {
             // The advertised number is not known yet. A host in a group of agents competes anyway, because the group
             // must work while the API server is down.
@@ -74,14 +77,14 @@ impl ShardGuard {
 }
 
 impl Candidate {
-    /// Starts campaigning for the Lease in `store`. `writer` passes the ownership to the kernel. A watchdog gives the
-    /// Lease up if the main loop's `heartbeat` stops.
+    /// Starts campaigning for the Lease in `store`. `writer` passes the ownership to the kernel. `group` connects the
+    /// election to the other agents.
     ///
-    /// `guard` is set for a Lease that is a shard of the Service addresses. It keeps this host from overlapping with
-    /// nodes that use another number of shards (`svc_leases`). `group` connects it to the other agents.
+    /// `guard` is set for a Lease that is a shard of the Service addresses. It keeps this host from owning an address
+    /// together with a node that uses a different number of shards (`svc_leases`).
     pub(super) fn start(
         store: ElectionStore,
-        writer: Writer,
+        writer: OwnershipWriter,
         guard: Option<ShardGuard>,
         carrier: Carrier,
         is_eligible: bool,
@@ -93,6 +96,8 @@ impl Candidate {
         let elector = Arc::new(start_elector(store, &writer, group));
         elector.set_eligible(is_eligible);
 
+        // The watchdog passes `eligible` on to the elector, but gives the Lease up if the main loop's `heartbeat`
+        // stops.
         let eligible = watch::Sender::new(is_eligible);
         let watched_elector = Arc::clone(&elector);
         let watchdog = forward_eligibility(
@@ -106,6 +111,7 @@ impl Candidate {
             tasks.extend(guard.spawn_tasks(&writer, &elector, group.is_some()));
         }
 
+        // Watch who holds the Lease (`standing`), and whether this host may answer for its VIPs (`tenure`).
         let standing = elector.standing();
         let tenure = writer.tenure.subscribe();
         Self {
@@ -117,7 +123,7 @@ impl Candidate {
             eligible,
             tasks,
             carrier,
-            restart_time: None,
+            restart_grace: None,
         }
     }
 
@@ -167,7 +173,7 @@ impl Candidate {
     }
 
     pub(super) fn can_hand_over(&self) -> bool {
-        self.owns() && self.restart_time.is_none()
+        self.owns() && self.restart_grace.is_none()
     }
 
     /// Waits until the Lease's holder has changed, or whether this host may answer for its VIPs. Never returns once the
@@ -189,7 +195,7 @@ impl Candidate {
     }
 
     /// Ends ownership of all VIPs, and ignores further terms.
-    pub(super) fn retire(&self) {
+    pub(super) fn withdraw_all_vips(&self) {
         self.update_vips(CowSet::new());
         self.writer.disconnect();
     }
@@ -208,8 +214,8 @@ impl Candidate {
         self.eligible.send_if_modified(|old| std::mem::replace(old, eligible) != eligible);
     }
 
-    pub(super) fn set_reserve(&self, reserve: bool) {
-        self.elector.set_reserve(reserve);
+    pub(super) fn set_defers_to_others(&self, defers: bool) {
+        self.elector.set_reserve(defers);
     }
 
     pub(super) fn set_participation(&self, part: Participation) {
@@ -217,7 +223,7 @@ impl Candidate {
     }
 
     /// Stops without releasing the Lease, so that other nodes must wait for it to expire.
-    pub(super) fn abandon(self) {
+    pub(super) fn stop_without_release(self) {
         for task in &self.tasks {
             task.abort();
         }
@@ -234,18 +240,20 @@ impl Candidate {
             warn!("failed to release the Lease; VIP ownership expires at its deadline");
             return;
         };
-        match self.restart_time {
+        match self.restart_grace {
             Some(time) => elector.stop_for_restart(time).await,
             None => elector.stop().await,
         }
     }
 }
 
-/// Starts the task that campaigns in `store`. It reports each ownership deadline to `writer`, and with Kubernetes also
-/// each new version of the Lease.
+/// Starts the task that stands for election in `store`. It reports each ownership deadline to `writer`.
+///
+/// With Kubernetes, it also reports each new version of the Lease. A `group` of agents then lets the election continue
+/// while the API server is down.
 fn start_elector(
     store: ElectionStore,
-    writer: &Arc<Writer>,
+    writer: &Arc<OwnershipWriter>,
     group: Option<&SharedGroup>,
 ) -> Elector {
     let fence = Arc::clone(writer);
@@ -260,7 +268,7 @@ fn start_elector(
 
 /// Each time this host acquires a shard's Lease, waits until no node with another number of shards (`svc_leases`) holds
 /// one, and then lets the kernel answer for the VIPs. Both nodes could otherwise own the same address.
-async fn enable_vips_when_safe(writer: Arc<Writer>, mut checker: ShardChecker) {
+async fn enable_vips_when_safe(writer: Arc<OwnershipWriter>, mut checker: ShardChecker) {
     let mut tenures = writer.tenure.subscribe();
     let mut last_conflict = None;
 
@@ -302,8 +310,9 @@ async fn wait_for_unchecked_tenure(tenures: &mut watch::Receiver<Tenure>) -> Opt
 /// Keeps this host from competing for a shard's Lease while the first shard advertises another number of shards
 /// (`svc_leases`) than this host has.
 ///
-/// An unknown number bars it too, unless it is in a group of agents, which must work while the API server is down. The
-/// check after each acquisition and the address registry still apply then.
+/// While the advertised number is unknown, this host is barred too. The exception is a host in a group of agents, which
+/// must keep electing while the API server is down. Two safeguards remain for it: the registry gives each address to
+/// one Lease only, and each acquisition through the API server is checked for conflicting holders.
 async fn enforce_shard_count(
     elector: Arc<Elector>,
     mut required: RequiredCount,

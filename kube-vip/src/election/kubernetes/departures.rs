@@ -36,7 +36,7 @@ impl Departures {
         self.0.retain(|address, until| now < *until && claimed_by_others.contains(address));
     }
 
-    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn time_until_change(&self, now: Instant) -> Option<Duration> {
         let earliest = self.0.values().min()?;
         Some(earliest.saturating_duration_since(now))
     }

@@ -55,7 +55,9 @@ impl LegacyOwners {
     /// not serve.
     fn shared_lease_covers_all(&self) -> bool {
         let RegistrySettings { rules, services, .. } = &self.settings;
-        let serves_all_by_default = rules.namespace.is_none() && rules.class.serves(None);
+        let serves_classless_services = rules.class.serves(None);
+        let serves_all_by_default = rules.namespace.is_none() && serves_classless_services;
+        // Without a Lease per Service, this agent competes for the shared Lease itself.
         let has_lease_per_service = rules.elect_each;
         if !has_lease_per_service || !serves_all_by_default {
             return false;
@@ -75,7 +77,7 @@ impl LegacyOwners {
 
     /// The network segment on which to probe for each address. Addresses that cannot be probed are left out, and so are
     /// all if conflict detection is off or this host has kube-proxy's IPVS device.
-    fn segments(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Segment> {
+    fn network_segments(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Segment> {
         let config = self.config.borrow();
         let links = self.links.borrow();
         if !config.conflict_detection || links.contains_key(IPVS_DEVICE) {
@@ -112,10 +114,11 @@ impl LegacyOwners {
         owners
     }
 
-    /// Stops waiting for the previous owner of each `silent` address, which no longer answers probes, if that owner is
-    /// the node in the Service's `vipHost` annotation. Such addresses are removed from `in_use`.
+    /// Removes from `in_use` each VIP that a kube-vip node has handed over, so that this host need not wait for it.
     ///
-    /// A kube-vip agent that falls silent has handed over, so waiting for it would only prolong the outage.
+    /// `in_use` maps each VIP to the MAC address that last answered for it, and includes the `silent` VIPs, which no
+    /// longer answer. One of these counts as handed over if that MAC address belongs to its last owner, the node in the
+    /// Service's `vipHost` annotation.
     async fn release_handed_over(
         &mut self,
         silent: &BTreeMap<IpAddr, Segment>,
@@ -126,7 +129,7 @@ impl LegacyOwners {
         // Probe the last owners' own addresses, to learn their MAC addresses.
         let node_segments =
             owners.iter().map(|(vip, node_address)| (*node_address, silent[vip])).collect();
-        let node_macs = foreign_answers(node_segments, self.links.clone()).await;
+        let node_macs = probe_for_other_hosts(node_segments, self.links.clone()).await;
 
         for (vip, node_address) in owners {
             let was_answered_by_node = node_macs.get(&node_address) == in_use.get(&vip);
@@ -190,8 +193,8 @@ impl Legacy for LegacyOwners {
 
     /// Probes the link, and returns the addresses that another host still uses, with its MAC address.
     async fn probe(&mut self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, String> {
-        let segments = self.segments(addresses);
-        let answers = foreign_answers(segments.clone(), self.links.clone()).await;
+        let segments = self.network_segments(addresses);
+        let answers = probe_for_other_hosts(segments.clone(), self.links.clone()).await;
 
         let now = Instant::now();
         let mut in_use = BTreeMap::new();
@@ -207,15 +210,17 @@ impl Legacy for LegacyOwners {
             }
         }
 
-        // There is no need to wait for a kube-vip node that has stopped answering, because it has handed over.
+        // Make an exception if the silent host is the kube-vip node that last owned the address: it has handed over.
         if !silent.is_empty() {
             self.release_handed_over(&silent, &mut in_use).await;
         }
         in_use.into_iter().map(|(address, mac)| (address, mac.to_string())).collect()
     }
 
-    /// Returns the addresses that the registry has granted to this node, but for which an earlier owner answers again,
-    /// each with that host's MAC address. They come from the last background probe; the next one is started if due.
+    /// Finds the addresses whose earlier owner has returned: the registry has granted them to this node, but that host
+    /// answers for them again. Each comes with the host's MAC address.
+    ///
+    /// The results are those of the last background probe. This call also starts the next probe if it is due.
     fn returned(&mut self, is_granted: impl Fn(&IpAddr) -> bool) -> BTreeMap<IpAddr, String> {
         let mut answers = match self.background_probe.try_join_next() {
             Some(Ok(answers)) => answers,
@@ -228,8 +233,8 @@ impl Legacy for LegacyOwners {
             let mut due = self.probe_history.take_due(Instant::now());
             due.retain(|address| is_granted(address) && !answers.contains_key(address));
             if !due.is_empty() {
-                let segments = self.segments(&due);
-                self.background_probe.spawn(foreign_answers(segments, self.links.clone()));
+                let segments = self.network_segments(&due);
+                self.background_probe.spawn(probe_for_other_hosts(segments, self.links.clone()));
             }
         }
 
@@ -239,7 +244,7 @@ impl Legacy for LegacyOwners {
 
 /// Probes for each address on its network segment, and returns those for which another host answers, with that host's
 /// MAC address. If the probe fails, that is logged and none are returned.
-async fn foreign_answers(
+async fn probe_for_other_hosts(
     segments: BTreeMap<IpAddr, Segment>,
     links: watch::Receiver<Links>,
 ) -> BTreeMap<IpAddr, Mac> {

@@ -12,12 +12,12 @@ use crate::config::{Config, Forwarding, LoadBalancer, NatSource, NodeRule, Proto
 use crate::election::Placement;
 
 /// The Leases of single Services and pools.
-pub(super) type DedicatedLeases = BTreeMap<LeaseName, Locality>;
+pub(super) type DedicatedLeases = BTreeMap<LeaseName, NodeConstraints>;
 
 #[derive(Default)]
-pub(super) struct Locality {
+pub(super) struct NodeConstraints {
     /// The Lease's addresses with policy Local.
-    local_addresses: Vec<IpAddr>,
+    local_policy_vips: Vec<IpAddr>,
     is_routed: bool,
     /// The distinct node rules of its addresses.
     rules: Vec<NodeRule>,
@@ -40,7 +40,7 @@ pub(super) fn dedicated_leases(config: &Config, shards: &BTreeSet<LeaseName>) ->
     let mut dedicated = DedicatedLeases::new();
     for lease in vip_leases.chain(dhcp_leases) {
         if !shards.contains(lease) {
-            dedicated.insert(lease.clone(), Locality::default());
+            dedicated.insert(lease.clone(), NodeConstraints::default());
         }
     }
 
@@ -51,17 +51,17 @@ pub(super) fn dedicated_leases(config: &Config, shards: &BTreeSet<LeaseName>) ->
     dedicated
 }
 
-/// Adds to each Lease in `dedicated` the distinct rules that restrict which nodes may own its addresses, and the Nodes'
-/// labels that those rules are matched against.
+/// Adds to each Lease of a single Service or pool (`dedicated`) the distinct rules that restrict which nodes may own
+/// its addresses. Also adds the Nodes' labels, which those rules are matched against.
 fn add_node_rules(dedicated: &mut DedicatedLeases, config: &Config) {
-    for (address, rule) in config.features.rules.iter() {
-        if let Some(rule) = &rule.nodes
+    for (address, address_rule) in config.features.rules.iter() {
+        if let Some(node_rule) = &address_rule.nodes
             && let Some(lease) = config.vips.lease(address)
-            && let Some(locality) = dedicated.get_mut(lease)
-            && !locality.rules.contains(rule)
+            && let Some(constraints) = dedicated.get_mut(lease)
+            && !constraints.rules.contains(node_rule)
         {
-            locality.rules.push(rule.clone());
-            locality.labels = Arc::clone(&config.features.node_labels);
+            constraints.rules.push(node_rule.clone());
+            constraints.labels = Arc::clone(&config.features.node_labels);
         }
     }
 }
@@ -73,15 +73,15 @@ fn add_local_addresses(dedicated: &mut DedicatedLeases, config: &Config) {
     for address in local.flat_map(|service| &service.vips) {
         if let Some(vip) = config.vips.get(address)
             && let Some(lease) = vip.lease()
-            && let Some(locality) = dedicated.get_mut(lease)
+            && let Some(constraints) = dedicated.get_mut(lease)
         {
-            locality.local_addresses.push(*address);
-            locality.is_routed |= vip.is_routed() || config.routes_of(address).is_some();
+            constraints.local_policy_vips.push(*address);
+            constraints.is_routed |= vip.is_routed() || config.routes_of(address).is_some();
         }
     }
 }
 
-impl Locality {
+impl NodeConstraints {
     /// How much a node is preferred; `None` if it is not eligible.
     pub(super) fn score(&self, node: &str) -> Option<u32> {
         self.rules.iter().map(|rule| rule.score(self.labels.get(node))).sum()
@@ -104,12 +104,13 @@ impl Locality {
         holder: Option<&str>,
     ) -> Option<PodNodes> {
         let mut nodes = BTreeSet::new();
-        // A node without a Pod announces no route.
+        // A routed address requires a holder with a Pod, because a node without one announces no route.
         let mut is_required = self.is_routed;
 
-        for &address in &self.local_addresses {
+        for &address in &self.local_policy_vips {
             for port in ports_with_local_policy(placement, address) {
-                // On a node without a Pod, the cluster's service proxy drops the traffic.
+                // If kube-vip does not forward the port itself, the cluster's service proxy does. That drops the
+                // traffic on a node without a Pod.
                 let is_proxied = !placement.forwards || port.forwarding == Forwarding::Bypass;
                 is_required |= is_proxied;
 

@@ -31,8 +31,10 @@ impl PostponedMoves {
     }
 
     /// Postpones each move of a Service address to another Lease, between `before` and `after`, if the holder of its
-    /// old Lease has stopped answering. Without candidates for that Lease, the failover would have to wait for its
-    /// expiry.
+    /// old Lease has stopped answering.
+    ///
+    /// The address is free only once the old Lease is taken over or expires. A move could end all campaigns for that
+    /// Lease, so that the failover would have to wait for the expiry.
     pub(super) fn update(
         &mut self,
         before: &Vips,
@@ -57,8 +59,10 @@ impl PostponedMoves {
         }
     }
 
-    /// Ends the postponement of each move that has timed out, or whose address has a live owner under its old Lease
-    /// again. Returns whether any has ended.
+    /// Lets postponed addresses move to their new Lease, and returns whether any may do so.
+    ///
+    /// An address waits for its old Lease to fail over. It proceeds once it has a live owner under that Lease again, or
+    /// once it has waited for [`MAX_WAIT`].
     pub(super) fn resume(
         &mut self,
         has_live_owner: impl Fn(&IpAddr, Option<&LeaseName>) -> bool,
@@ -72,7 +76,7 @@ impl PostponedMoves {
     }
 
     /// Returns `config` with the old Leases of the postponed addresses.
-    pub(super) fn apply<'a>(&self, config: &'a Config) -> Cow<'a, Config> {
+    pub(super) fn with_old_leases<'a>(&self, config: &'a Config) -> Cow<'a, Config> {
         let mut config = Cow::Borrowed(config);
         for (address, Postponed { old, .. }) in &self.0 {
             config.to_mut().vips.update(address, |vip| vip.owner = old.owner.clone());

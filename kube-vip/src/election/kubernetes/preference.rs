@@ -48,9 +48,11 @@ impl Preference {
         if owns && can_hand_over {
             return self.fail_back(preferred.failback, now);
         }
+        // This host cannot hand over now, so the failback delay starts again when it can.
         self.available_since = None;
 
-        // A standby gives the preferred node a head start, unless that would delay a failover for a node that is down.
+        // An owner keeps the Lease. A standby gives the preferred node a head start, except if that node is down and
+        // the Lease has a holder: the head start would only delay the failover from that holder.
         if owns || (is_preferred_down && holder.is_some()) {
             Participation::Takes
         } else {
@@ -58,21 +60,24 @@ impl Preference {
         }
     }
 
-    /// Decides whether this host, the holder, releases the Lease to the preferred node. It does once that node has been
-    /// available for `delay`, and never if `delay` is `None`. If the Lease is not taken, it backs off.
+    /// Decides whether this host, the holder, keeps the Lease (`Takes`) or releases it to the preferred node
+    /// (`Leaves`). It releases it once that node has been available for `delay`, and never if `delay` is `None`.
     fn fail_back(&mut self, delay: Option<Duration>, now: Instant) -> Participation {
         let available_since = *self.available_since.get_or_insert(now);
         let Some(delay) = delay else { return Participation::Takes };
+        // Even with a shorter delay, all nodes need time to agree on the successor.
         if now < available_since + delay.max(RELEASE_DELAY) {
             return Participation::Takes;
         }
 
-        // The Lease is left to the preferred node for `RELEASE_DELAY`, and again after each `REBALANCE_BACKOFF`.
+        // The preferred node has a short window to take the Lease. If it does not, this host competes again, and
+        // repeats the release after `REBALANCE_BACKOFF`.
         if self.released_at.is_some_and(|time| now >= time + REBALANCE_BACKOFF) {
             self.released_at = None;
         }
         let released_at = *self.released_at.get_or_insert(now);
-        if now < released_at + RELEASE_DELAY { Participation::Leaves } else { Participation::Takes }
+        let window_end = released_at + RELEASE_DELAY;
+        if now < window_end { Participation::Leaves } else { Participation::Takes }
     }
 }
 

@@ -9,7 +9,7 @@ use kube_vip_kubernetes::nodes::Node;
 use tokio::time::Instant;
 
 use super::ServiceElection;
-use super::locality::{DedicatedLeases, Locality};
+use super::locality::{DedicatedLeases, NodeConstraints};
 use crate::election::shard_assignment::Held;
 use crate::election::{Placement, shard_assignment};
 use crate::sources::peer_annotation;
@@ -55,7 +55,7 @@ impl Rebalancer {
         }
     }
 
-    pub(super) fn leases(&self) -> &Shards {
+    pub(super) fn shards(&self) -> &Shards {
         &self.services.leases
     }
 
@@ -91,11 +91,16 @@ impl Rebalancer {
         let min_delay = if eligible.contains(host) { RELEASE_DELAY } else { Duration::ZERO };
 
         let mut proposals = self.shard_proposals(&eligible, &holder);
-        for (lease, locality) in dedicated {
+        for (lease, constraints) in dedicated {
             let holder = holder(lease);
             let name_and_holder = (&*lease.name, holder.as_deref());
-            let (participation, delay) =
-                service_lease_participation(host, &eligible, name_and_holder, locality, placement);
+            let (participation, delay) = service_lease_participation(
+                host,
+                &eligible,
+                name_and_holder,
+                constraints,
+                placement,
+            );
             proposals.push(Proposal { lease: lease.clone(), holder, participation, delay });
         }
 
@@ -116,7 +121,7 @@ impl Rebalancer {
         holder: impl Fn(&LeaseName) -> Option<String>,
     ) -> Vec<Proposal> {
         let mut shards = Vec::new();
-        for lease in self.leases().names() {
+        for lease in self.shards().names() {
             let holder = holder(&lease);
             shards.push((lease, holder));
         }
@@ -138,7 +143,12 @@ impl Rebalancer {
 
     /// Follows a Lease through its release by this host, given its current `holder`. If the Lease comes back because no
     /// other node took it, the next release is postponed.
-    fn back_off_if_returned(&mut self, lease: &LeaseName, holder: Option<&str>, now: Instant) {
+    fn back_off_if_release_failed(
+        &mut self,
+        lease: &LeaseName,
+        holder: Option<&str>,
+        now: Instant,
+    ) {
         if let Some(holder) = holder {
             let was_released = self.released.remove(lease);
             if was_released && holder == self.services.node {
@@ -150,9 +160,11 @@ impl Rebalancer {
         }
     }
 
-    /// Returns what this host does with a Lease now, given the `proposed` action. A proposal to leave the Lease applies
-    /// only once it has lasted for `delay`, and not soon after a release that no other node followed up. Until then,
-    /// this host keeps the Lease (`Takes`).
+    /// Returns what this host does with a Lease now, given the `proposed` action.
+    ///
+    /// A proposal to leave applies only once it has lasted for `delay`. It is also held back for a while if the Lease
+    /// has come back after the last release, because no other node took it. Meanwhile the result is `Takes`, which for
+    /// a holder means keeping the Lease.
     fn debounce(
         &mut self,
         lease: &LeaseName,
@@ -161,7 +173,7 @@ impl Rebalancer {
         delay: Duration,
         now: Instant,
     ) -> Participation {
-        self.back_off_if_returned(lease, holder, now);
+        self.back_off_if_release_failed(lease, holder, now);
 
         if proposed != Participation::Leaves {
             self.leaving_since.remove(lease);
@@ -225,8 +237,12 @@ struct Rank {
 
 /// How well `node` suits a Lease: first by whether it has one of the Pods, then by the node rules' score. `None` if
 /// those rules exclude it.
-fn rank(node: &str, locality: &Locality, pod_nodes: Option<&BTreeSet<String>>) -> Option<Rank> {
-    let score = locality.score(node)?;
+fn rank(
+    node: &str,
+    constraints: &NodeConstraints,
+    pod_nodes: Option<&BTreeSet<String>>,
+) -> Option<Rank> {
+    let score = constraints.score(node)?;
     let has_pod = pod_nodes.is_some_and(|nodes| nodes.contains(node));
     Some(Rank { has_pod, score })
 }
@@ -234,27 +250,29 @@ fn rank(node: &str, locality: &Locality, pod_nodes: Option<&BTreeSet<String>>) -
 /// Decides whether `host` takes, waits for or leaves the Lease of a single Service or pool, so that the best-suited
 /// node gets it.
 ///
-/// Also returns how long to wait before leaving, which is zero except for a failback to a better node.
+/// `constraints` has the Lease's node rules, and `placement` the Pods and this node's connected peers. The returned
+/// duration is how long to wait before leaving, which is zero except for a failback to a better node.
 fn service_lease_participation(
     host: &str,
     eligible: &BTreeSet<&str>,
     lease: Held<'_>,
-    locality: &Locality,
+    constraints: &NodeConstraints,
     placement: &Placement,
 ) -> (Participation, Duration) {
     let (_name, holder) = lease;
-    let pods = locality.pod_nodes(placement, holder);
+    let pods = constraints.pod_nodes(placement, holder);
     let pod_nodes = pods.as_ref().map(|pods| &pods.nodes);
 
     // The candidates are the holder and the best-ranked of the other nodes, if the Lease's node rules admit them.
     let others = eligible.iter().filter(|node| Some(**node) != holder);
-    let best_other_rank = others.filter_map(|node| rank(node, locality, pod_nodes)).max();
+    let best_other_rank = others.filter_map(|node| rank(node, constraints, pod_nodes)).max();
     let mut candidates = eligible.clone();
     candidates.retain(|&node| {
-        let Some(node_rank) = rank(node, locality, pod_nodes) else { return false };
+        let Some(node_rank) = rank(node, constraints, pod_nodes) else { return false };
         Some(node_rank) == best_other_rank || Some(node) == holder
     });
 
+    // Among these, prefer the nodes with a Pod, and choose a single successor.
     let participation =
         shard_assignment::service_lease_participation(host, &candidates, lease, pod_nodes);
     if participation != Participation::Takes {
@@ -265,14 +283,14 @@ fn service_lease_participation(
     // forwards them itself, not through the service proxy.
     let can_hand_over = holder == Some(host) && placement.forwards;
     if can_hand_over
-        && let Some(delay) = locality.failback()
-        && best_other_rank > rank(host, locality, pod_nodes)
+        && let Some(delay) = constraints.failback()
+        && best_other_rank > rank(host, constraints, pod_nodes)
     {
         return (Participation::Leaves, delay);
     }
 
     // Agents that start together have not connected yet, so give a preferred node time to appear and take a free Lease.
-    if holder.is_none() && placement.peers.is_empty() && locality.prefers_other(host) {
+    if holder.is_none() && placement.peers.is_empty() && constraints.prefers_other(host) {
         return (Participation::Waits, Duration::ZERO);
     }
     (Participation::Takes, Duration::ZERO)

@@ -47,22 +47,27 @@ pub struct RegistrySettings {
 }
 
 impl RegistrySettings {
-    /// The settings of the address registry, a Lease in which nodes record which Service addresses they own. It is in
-    /// the agent's namespace, whatever the other Leases are called, so tenants cannot write it.
+    /// Creates the settings of the address registry, a Lease in which nodes record which Service addresses they own. It
+    /// is always in the agent's namespace, so that tenants cannot write it.
     ///
     /// # Errors
     /// `svc_leasename` is invalid.
     pub fn new(
-        rules: &settings::Services,
+        service_settings: &settings::Services,
         services: watch::Receiver<Option<Services>>,
     ) -> anyhow::Result<Self> {
-        let registry =
-            settings::Lease { namespace: None, name: REGISTRY.to_owned(), ..rules.lease.clone() };
+        // No namespace means the agent's own.
+        let registry = settings::Lease {
+            namespace: None,
+            name: REGISTRY.to_owned(),
+            ..service_settings.lease.clone()
+        };
         Ok(Self {
             name: lease_name(&registry)?,
-            shared_lease: lease_name(&rules.lease)?,
-            rules: rules.clone(),
+            shared_lease: lease_name(&service_settings.lease)?,
+            rules: service_settings.clone(),
             services,
+            // By default, these agents may be replacing those of Go kube-vip one by one.
             takeover: settings::Takeover::Implied,
         })
     }
@@ -102,19 +107,25 @@ impl Registry {
         group: Option<AgentGroup>,
     ) -> Self {
         // The name of the Lease that stores the registry depends on the installation.
-        settings.name.name = main.server.installation().store(REGISTRY);
+        let registry_lease = &mut settings.name;
+        registry_lease.name = main.server.installation().store(REGISTRY);
+
+        // Watch the registry's content, which a successor needs while the API server is down.
         let last_seen = Store::new(main.server.clone(), settings.name.clone()).follow();
 
+        // The elections and the claiming task share this record of the Leases and addresses that this node owns.
         let ownership = Shared::new(fence, main.timing);
         let api =
             RegistryApi::new(main.server.clone(), settings.name.clone(), main.timing.request());
         // Entries name the node and the instance, because a node may run several agents.
         let claimant = format!("{}/{}", main.name, config.instance);
         let config = watch::Sender::new(config.clone());
+        // This finds owners that ignore the registry, such as Go kube-vip.
         let legacy = LegacyOwners::new(settings, config.subscribe(), links, group);
         let claimer = Claimer::new(ownership.clone(), api, legacy, &claimant, main.timing);
 
         let wake_claimer = Arc::new(Notify::new());
+        // The task reports here why addresses are not claimed.
         let (notice_sender, notice) = watch::channel(None);
         let mut task = JoinSet::new();
         task.spawn(run_claimer(
@@ -188,6 +199,7 @@ impl Registry {
 
         let mut awaited = Vec::new();
         if !keys_by_name.is_empty() {
+            // A claimed address that is still a VIP must have moved, because its Lease is no longer used.
             for Claim { lease, addresses, .. } in self.peer_claims() {
                 if let Some(&key) = keys_by_name.get(&lease)
                     && addresses.iter().any(|address| self.vips.contains(address))
@@ -338,17 +350,21 @@ pub(super) struct LeaseHandle {
 }
 
 impl LeaseHandle {
-    /// Accepts an ownership `term` of the Lease object with this `uid`, which the agents have agreed on without the API
-    /// server. A new holder inherits the addresses that the last seen version of the registry lists for the Lease.
-    pub(super) fn keep(&self, uid: &str, term: lease::Term) {
+    /// Records an ownership `term` of the Lease object with this `uid`, which the agents have agreed on without the API
+    /// server.
+    ///
+    /// The registry, which lists each Lease's addresses, cannot be written then. So a new holder inherits the addresses
+    /// that its last seen version lists for the Lease.
+    pub(super) fn offer_without_api(&self, uid: &str, term: lease::Term) {
         let last_seen = self.last_seen.borrow();
         let registry_text = match &*last_seen {
+            // The registry was read, so this host inherits what it lists.
             Some(Some(Entries(annotations))) => {
                 Some(annotations.get(ANNOTATION).map_or("", String::as_str))
             }
-            // The registry does not exist, so this host takes all of the Lease's addresses.
+            // The registry does not exist. Without a text, this host takes all of the Lease's addresses.
             Some(None) => None,
-            // The registry was never read. It counts as empty, so that this host inherits no address.
+            // The registry was never read. An empty text lists nothing, so this host inherits no address.
             None => Some(""),
         };
 

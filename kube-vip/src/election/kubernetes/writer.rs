@@ -18,11 +18,11 @@ use super::verified::Verified;
 use crate::drivers::dataplane::Fence;
 use crate::linux::boot_time;
 
-pub(super) struct Writer {
+pub(super) struct OwnershipWriter {
     fence: Fence,
     state: Mutex<State>,
     /// After each acquisition, the VIPs stay disabled until no node with a different `svc_leases` is an owner.
-    is_guarded: bool,
+    needs_shard_check: bool,
     verified: Option<Verified>,
     /// Reads the agents that are listed on the main Lease.
     group: Option<AgentGroup>,
@@ -54,18 +54,23 @@ enum TermSource {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tenure {
     pub(super) number: u64,
-    /// The tenure has begun and has not been withdrawn, but its term may have expired. Tracked only for a guarded writer.
+    /// The tenure has begun and has not been withdrawn, but its term may have expired. Tracked only for a guarded
+    /// writer.
     pub(super) is_active: bool,
     /// The kernel may answer for the Lease's VIPs.
     pub(super) are_vips_enabled: bool,
 }
 
-impl Writer {
-    /// Creates a writer without VIPs. If it `is_guarded`, the VIPs stay disabled after each acquisition of the Lease
-    /// until [`Self::enable_vips`] is called.
+impl OwnershipWriter {
+    /// Creates the writer that passes one Lease's ownership to the kernel (`fence`) and to the address `registry`. It
+    /// has no VIPs yet.
+    ///
+    /// With `needs_shard_check`, the VIPs stay disabled after each acquisition until [`Self::enable_vips`] is called.
+    /// `verified` records which VIPs have passed conflict detection, and `group` learns the agents that the Lease
+    /// lists.
     pub(super) fn new(
         fence: Fence,
-        is_guarded: bool,
+        needs_shard_check: bool,
         registry: Option<LeaseHandle>,
         verified: Option<Verified>,
         group: Option<AgentGroup>,
@@ -73,10 +78,10 @@ impl Writer {
         let tenure = watch::Sender::new(Tenure {
             number: 0,
             is_active: false,
-            are_vips_enabled: !is_guarded,
+            are_vips_enabled: !needs_shard_check,
         });
         let state = Mutex::new(State { registry, ..State::default() });
-        Self { fence, state, is_guarded, verified, group, tenure }
+        Self { fence, state, needs_shard_check, verified, group, tenure }
     }
 
     pub(super) fn vips(&self) -> CowSet<IpAddr> {
@@ -91,7 +96,7 @@ impl Writer {
         self.withdraw_all(old.difference(&state.vips))?;
 
         let Some((term, _uid)) = self.enabled_term(&state) else { return Ok(()) };
-        self.offer_all(state.vips.difference(&old), *term)
+        self.offer_to_kernel(state.vips.difference(&old), *term)
     }
 
     /// Detaches this writer from the address registry, so that an election that is still stopping cannot affect the
@@ -119,7 +124,11 @@ impl Writer {
 
     /// Lets the kernel answer for each of `vips` until the end of `term`. Tries all of them, and returns the first
     /// error.
-    fn offer_all<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>, term: Term) -> io::Result<()> {
+    fn offer_to_kernel<'a>(
+        &self,
+        vips: impl Iterator<Item = &'a IpAddr>,
+        term: Term,
+    ) -> io::Result<()> {
         let mut result = Ok(());
         for vip in vips {
             let offered = self.fence.offer(vip, kernel_term(term));
@@ -143,9 +152,11 @@ impl Writer {
     fn publish_term(&self, state: &State) -> io::Result<()> {
         let Some((term, uid)) = self.enabled_term(state) else { return Ok(()) };
 
-        let result = self.offer_all(state.vips.iter(), *term);
+        let result = self.offer_to_kernel(state.vips.iter(), *term);
         match &state.registry {
-            Some(registry) if state.term_source == TermSource::Agents => registry.keep(uid, *term),
+            Some(registry) if state.term_source == TermSource::Agents => {
+                registry.offer_without_api(uid, *term);
+            }
             Some(registry) => registry.offer(uid, *term),
             None => {}
         }
@@ -160,13 +171,15 @@ impl Writer {
         state.term = Some((term, state.last_uid.clone()));
         state.term_source = source;
 
-        // After a gap in ownership, a shard's VIPs stay disabled until the number of shards has been checked again.
-        if self.is_guarded && !is_renewal {
+        // A gap in ownership starts a new tenure, that is, a new run of terms. Its VIPs stay disabled until a check has
+        // found no node with a different number of shards.
+        if self.needs_shard_check && !is_renewal {
             self.tenure.send_modify(|tenure| {
                 *tenure =
                     Tenure { number: tenure.number + 1, is_active: true, are_vips_enabled: false };
             });
         }
+        // That check needs the API server, so it is skipped for a term that the agents have agreed on without it.
         if source == TermSource::Agents {
             self.enable_vips_without_api(&state);
         }
@@ -174,8 +187,11 @@ impl Writer {
         self.publish_term(&state)
     }
 
-    /// Enables the VIPs without checking for nodes with another number of shards (`svc_leases`), because that needs the
-    /// API server. The address registry still gives each address to one Lease only.
+    /// Lets the kernel answer for the VIPs while the API server is down.
+    ///
+    /// An owner may normally have to check first that no node spreads the addresses over a different number of Leases
+    /// (`svc_leases`). That check needs the API server, and is skipped. The address registry still gives each address
+    /// to one Lease only.
     fn enable_vips_without_api(&self, state: &State) {
         self.tenure.send_if_modified(|tenure| {
             let were_enabled = std::mem::replace(&mut tenure.are_vips_enabled, true);
@@ -184,8 +200,9 @@ impl Writer {
 
         let has_seen_lease = !state.last_uid.is_empty();
         if !has_seen_lease && let Some(verified) = &self.verified {
-            // The Lease lists the VIPs that have passed conflict detection, but it cannot be read. An earlier agent on
-            // this host has seen the Lease with an owner, so all its VIPs count as having passed.
+            // The Lease lists the VIPs that have passed conflict detection, but this agent has never read it. It can
+            // then own the Lease only because an earlier agent on this host saw it with an owner. So mark all VIPs as
+            // having passed.
             verified.mark(|_| true);
         }
     }
@@ -195,7 +212,7 @@ impl Writer {
     }
 }
 
-impl kube_vip_kubernetes::Fence for Writer {
+impl kube_vip_kubernetes::Fence for OwnershipWriter {
     fn now(&self) -> Duration {
         now()
     }
@@ -208,12 +225,13 @@ impl kube_vip_kubernetes::Fence for Writer {
         self.accept_term(term, TermSource::Agents)
     }
 
-    /// Ends this host's ownership of all of the Lease's addresses: the Services' through the registry, and the control
-    /// plane's directly in the kernel.
+    /// Ends this host's ownership of all of the Lease's addresses. Those of Services end through the address registry,
+    /// which has granted them, and the control plane's end directly in the kernel.
     fn withdraw(&self) -> io::Result<()> {
         let mut state = self.lock();
         state.term = None;
-        if self.is_guarded {
+        // End the period of holding the Lease, so that the next one is checked for conflicting shards again.
+        if self.needs_shard_check {
             self.tenure.send_modify(|tenure| {
                 tenure.is_active = false;
                 tenure.are_vips_enabled = false;
@@ -233,7 +251,7 @@ impl kube_vip_kubernetes::Fence for Writer {
     }
 }
 
-impl Observer for Writer {
+impl Observer for OwnershipWriter {
     /// Passes a new version of the Lease to the address registry, and to the record of which VIPs have passed conflict
     /// detection.
     fn observe(&self, lease: &Snapshot) {

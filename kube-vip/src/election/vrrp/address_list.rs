@@ -31,9 +31,11 @@ struct Arrival {
 
 impl PeerList {
     /// Compares the VIP list in a peer's advertisement (`other`) with this host's `own`, and returns whether they
-    /// differ. A differing list is remembered, so that advertisements can be repeated with it.
+    /// differ.
     ///
-    /// The peer may repeat its advertisements with this host's list in the same way. Those copies are ignored.
+    /// keepalived discards advertisements whose list is not its own. So a differing list is remembered, and this host
+    /// sends each advertisement a second time with that list. A kube-vip peer does the same, and its second copies are
+    /// ignored here.
     pub(super) fn observe(
         &mut self,
         own: &Advertisement,

@@ -18,7 +18,7 @@ pub(super) struct Inputs {
     pub(super) group: Group,
     pub(super) options: GroupOptions,
     /// The interface for advertisements is down, which this group tolerates.
-    pub(super) is_cut_off: bool,
+    pub(super) ignores_send_errors: bool,
     /// Where to advertise, or why that is impossible; `None` until the data plane is ready.
     pub(super) endpoint: Option<Result<Endpoint, String>>,
     /// The tracked interfaces that have no carrier.
@@ -40,7 +40,7 @@ impl Inputs {
         Self {
             group,
             options,
-            is_cut_off: false,
+            ignores_send_errors: false,
             endpoint: None,
             down_interfaces: BTreeSet::new(),
             holds_vips: false,
@@ -65,8 +65,9 @@ impl Inputs {
         }
 
         let interface = self.group.interface.as_ref().unwrap_or(&config.interface);
-        // A group may be configured to carry on while its own interface is down.
-        self.is_cut_off =
+        // A group may be configured to carry on while its own interface is down. Its advertisements then fail, which
+        // must not end its ownership.
+        self.ignores_send_errors =
             self.options.ignores_interface && live_link(interface, eligibility).is_none();
         self.endpoint = Some(endpoint(&self.group, &self.options, config, eligibility));
 

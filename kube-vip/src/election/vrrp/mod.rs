@@ -64,9 +64,11 @@ impl Groups {
         fence: Fence,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
+        // Revoke the ownership that a previous agent has left in the kernel.
         fence.end_left()?;
 
         let mut groups = Self::prepare(config, fence, heartbeat)?;
+        // Start the groups. There is no previous configuration, so the current one stands in for it.
         groups.configure(config, config);
         Ok(groups)
     }
@@ -257,7 +259,7 @@ impl Handle {
             is_drained.then(|| "this host is drained; run `kube-vip drain --undo`".to_owned());
 
         let mut track = Vec::new();
-        for (tracker, result) in group.track.iter().zip(report.results) {
+        for (tracker, result) in group.track.iter().zip(report.track_results) {
             track.push(TrackerStatus {
                 name: tracker.name.clone(),
                 weight: tracker.weight,

@@ -22,8 +22,8 @@ impl Replication {
         source: &SecretSource,
         maps: ReplicationMaps,
     ) -> anyhow::Result<(Self, Peers)> {
-        let protection = secret::protection(source)?;
-        let secret = SecretWatcher::new(source, &protection);
+        let credentials = secret::protection(source)?;
+        let secret = SecretWatcher::new(source, &credentials);
 
         let local = &config.local_peer;
         let addresses = local.socket_addresses();
@@ -33,12 +33,14 @@ impl Replication {
         // the task starts without a messenger, and gets one once the mesh listens.
         let messenger = watch::Sender::new(None);
         let peers = Peers::start(messenger.subscribe(), maps);
-        let mesh = Mesh::listen_with(protection, &local.id, address, peers.receiver())
+        let mesh = Mesh::listen_with(credentials, &local.id, address, peers.receiver())
             .await
             .with_context(|| format!("failed to listen on {address} (localPeer)"))?;
-        messenger.send_replace(Some(mesh.post()));
+        let mesh_messenger = mesh.post();
+        messenger.send_replace(Some(mesh_messenger));
 
         let mut replication = Self { mesh, secret };
+        // Set the peers. There is no previous configuration, so the current one stands in for it.
         replication.configure(config, config);
         Ok((replication, peers))
     }
@@ -53,6 +55,7 @@ impl Replication {
 
         let peers =
             config.remote_peers.iter().map(|peer| (peer.id.clone(), peer.socket_addresses()));
+        // Replace the mesh's list of peers.
         self.mesh.know_by_name(peers);
     }
 

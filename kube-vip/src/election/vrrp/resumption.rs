@@ -50,7 +50,7 @@ impl Resumption {
     /// plan.
     pub(super) fn restore(&self, inputs: &mut Inputs) {
         inputs.endpoint.clone_from(&self.endpoint);
-        inputs.is_cut_off = self.is_cut_off;
+        inputs.ignores_send_errors = self.is_cut_off;
         inputs.down_interfaces.clone_from(&self.down);
         inputs.holds_vips = self.holds_vips;
         inputs.is_drained = self.steering.is_drained();

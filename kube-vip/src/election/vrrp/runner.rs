@@ -48,7 +48,7 @@ pub(super) struct Report {
     pub(super) epoch: u64,
     pub(super) priority: u8,
     pub(super) master: Option<IpAddr>,
-    pub(super) results: Vec<TrackResult>,
+    pub(super) track_results: Vec<TrackResult>,
     pub(super) fault: Option<String>,
     pub(super) warning: Option<String>,
     /// Set while the task is suspended.
@@ -71,15 +71,15 @@ struct Runner {
     lease: Option<Lease>,
     report: Report,
     warned_at: Instant,
-    member: Member,
-    peer_list: PeerList,
+    sync_group_member: Member,
+    peer_vips: PeerList,
     steering: Steering,
     /// In the master's last advertisement.
     master_priority: Option<u8>,
     /// Where the previous agent has stopped, until the first step.
     resume_point: Option<(Position, Endpoint)>,
     /// The end of the last lease that was offered.
-    offered_until: Duration,
+    owned_until: Duration,
     /// The end of the previous agent's lease, which the fence knows only from the first plan on.
     inherited_until: Option<Duration>,
 }
@@ -96,7 +96,9 @@ pub(super) async fn run(
     resumption: Resumption,
 ) {
     let first_inputs = inputs.borrow_and_update().clone();
-    let mut trackers = Trackers::new(resumption.results.clone());
+    let inherited_track_results = resumption.results.clone();
+    let mut trackers = Trackers::new(inherited_track_results);
+    // The notifier runs the user's notify commands when the group's state changes.
     let mut notifier = Notifier::start(resumption.notified_state());
     let mut runner = Runner::new(context, first_inputs, member);
     runner.report = reports.borrow().clone();
@@ -105,8 +107,8 @@ pub(super) async fn run(
     loop {
         // During an upgrade, publish the state for the new agent, and stay silent unless that agent fails.
         if runner.inputs.is_suspended {
-            let resumption = Box::new(runner.resumption(notifier.state()));
-            reports.send_modify(|report| report.resumption = Some(resumption));
+            let exported = Box::new(runner.export_state(notifier.state()));
+            reports.send_modify(|report| report.resumption = Some(exported));
 
             let resumed_inputs =
                 inputs.wait_for(|inputs| !inputs.is_suspended).await.map(|new| new.clone());
@@ -117,10 +119,10 @@ pub(super) async fn run(
             }
         }
 
-        runner.report.results = trackers.update(&runner.inputs);
+        runner.report.track_results = trackers.update(&runner.inputs);
         let pause = runner.step();
         runner.publish(&reports);
-        runner.notify_when_applied(&mut notifier);
+        runner.notify_if_vips_match_state(&mut notifier);
 
         let readable =
             OptionFuture::from(runner.session.as_ref().map(|(_, sockets)| sockets.readable()));
@@ -134,7 +136,7 @@ pub(super) async fn run(
             },
             Some(()) = readable => {}
             () = trackers.changed() => {}
-            () = runner.member.changed() => {}
+            () = runner.sync_group_member.changed() => {}
             () = sleep(pause) => {}
         }
     }
@@ -142,7 +144,7 @@ pub(super) async fn run(
     // Leave the group, its checks and its sync group before the notify commands for `Stop` run.
     runner.leave();
     drop(trackers);
-    drop(runner.member);
+    drop(runner.sync_group_member);
     notifier.update(&runner.inputs.group, State::Stop, runner.report.priority);
     notifier.finish().await;
 }
@@ -160,12 +162,12 @@ impl Runner {
             lease: None,
             report: Report::default(),
             warned_at: Instant::now(),
-            member,
-            peer_list: PeerList::default(),
+            sync_group_member: member,
+            peer_vips: PeerList::default(),
             steering: Steering::default(),
             master_priority: None,
             resume_point: None,
-            offered_until: Duration::ZERO,
+            owned_until: Duration::ZERO,
             inherited_until: None,
         }
     }
@@ -180,33 +182,35 @@ impl Runner {
 
     /// Collects the state that the new agent needs in an upgrade. `notified` is the state for which the notify commands
     /// have last run.
-    fn resumption(&self, notified: State) -> Resumption {
+    fn export_state(&self, notified: State) -> Resumption {
         let group = &self.inputs.group;
-        let names = group.track.iter().map(|tracker| tracker.name.clone());
+        let tracker_names = group.track.iter().map(|tracker| tracker.name.clone());
 
         Resumption {
             id: group.id,
             interface: group.interface.clone(),
             vips: group.vips.clone(),
             endpoint: self.inputs.endpoint.clone(),
-            is_cut_off: self.inputs.is_cut_off,
+            is_cut_off: self.inputs.ignores_send_errors,
             down: self.inputs.down_interfaces.clone(),
             holds_vips: self.inputs.holds_vips,
+            // The state of the VRRP state machine, if this host takes part.
             position: self.session.as_ref().map(|(router, _)| router.position()),
             epoch: self.report.epoch,
-            offered_until: self.offered_until,
-            readiness: self.member.readiness(),
+            offered_until: self.owned_until,
+            readiness: self.sync_group_member.readiness(),
+            // The effect of any `kube-vip move` or `drain`.
             steering: self.steering.clone(),
-            results: names.zip(self.report.results.iter().cloned()).collect(),
+            results: tracker_names.zip(self.report.track_results.iter().cloned()).collect(),
             notified: notified.name().to_owned(),
         }
     }
 
-    /// Adopts new inputs from the main loop: starts a new `move` or `drain`, and, if this host is master, tells the
-    /// kernel of added and removed VIPs.
+    /// Adopts new inputs from the main loop. It starts any new `kube-vip move` or `drain` command, which steers the
+    /// election through this host's priority. On a master, it also tells the kernel of added and removed VIPs.
     fn set_inputs(&mut self, inputs: Inputs) {
         self.steering.set_drained(inputs.is_drained, now());
-        // Orders are numbered, so a repeated `move` differs from the previous one too.
+        // Each `move` command (`order`) has a number, so that a repeated command counts as new.
         if let Some((_number, order)) = inputs.order
             && inputs.order != self.inputs.order
         {
@@ -215,11 +219,12 @@ impl Runner {
 
         let old_inputs = std::mem::replace(&mut self.inputs, inputs);
         let old_vips = old_inputs.group.vips;
+        // Only a master has a lease, which is the time for which the kernel may answer for the VIPs.
         if let Some(lease) = self.lease
             && old_vips != self.inputs.group.vips
         {
             self.withdraw(old_vips.iter().filter(|vip| !self.inputs.group.vips.contains(vip)));
-            self.offer(lease);
+            self.renew_ownership(lease);
         }
     }
 
@@ -231,8 +236,9 @@ impl Runner {
         self.report.priority = self.steering.priority(base_priority);
         self.expire_warning();
 
-        let sync_group_readiness =
-            self.member.worst_of_others(self.inputs.options.sync_group.as_ref());
+        let sync_group_readiness = self
+            .sync_group_member
+            .worst_readiness_of_others(self.inputs.options.sync_group.as_ref());
         let (mut router, sockets) = match self.take_session() {
             Ok(session) => session,
             Err(reason) => {
@@ -247,10 +253,10 @@ impl Runner {
         let started = now();
         let is_queue_empty = self.receive_packets(&mut router, &sockets);
         let priority_to_advertise = router.poll(started);
-        self.apply(&mut router, &sockets, priority_to_advertise);
+        self.apply_router_state(&mut router, &sockets, priority_to_advertise);
 
         self.report_state(&router, sockets.endpoint.source, sync_group_readiness);
-        self.steering.observe(self.role(&router), base_priority, &self.inputs.group, now());
+        self.steering.advance_move(self.role(&router), base_priority, &self.inputs.group, now());
 
         let pause = router.deadline().saturating_sub(now()).min(TICK);
         self.session = Some((router, sockets));
@@ -259,13 +265,14 @@ impl Runner {
 
     /// The configured priority with the weights of the tracked checks. One without a result yet counts as passing.
     fn base_priority(&self) -> u8 {
-        let passing = self.report.results.iter().map(|result| !matches!(result, Some(Err(_))));
+        let passing =
+            self.report.track_results.iter().map(|result| !matches!(result, Some(Err(_))));
         self.inputs.group.effective_priority(passing)
     }
 
     /// Queues the notify commands for the group's state once the VIPs are assigned or removed to match it, because the
     /// commands may expect that.
-    fn notify_when_applied(&self, notifier: &mut Notifier) {
+    fn notify_if_vips_match_state(&self, notifier: &mut Notifier) {
         let is_master = self.report.state == State::Master;
         let addresses_match_state = self.inputs.holds_vips == is_master;
         if addresses_match_state {
@@ -291,7 +298,7 @@ impl Runner {
         }
 
         if resignation_priority.is_some() {
-            self.apply(router, sockets, resignation_priority);
+            self.apply_router_state(router, sockets, resignation_priority);
         }
     }
 
@@ -322,7 +329,7 @@ impl Runner {
             if is_from_master {
                 self.master_priority = Some(received.priority);
             }
-            self.apply(router, sockets, priority_to_advertise);
+            self.apply_router_state(router, sockets, priority_to_advertise);
         }
         false
     }
@@ -349,7 +356,7 @@ impl Runner {
         }
 
         let readiness = if router.is_ready() { Readiness::Ready } else { Readiness::Waiting };
-        self.member.publish(self.inputs.options.sync_group.clone(), readiness);
+        self.sync_group_member.publish(self.inputs.options.sync_group.clone(), readiness);
     }
 
     /// Leaves the group, and reports the `reason` in the status and to the other groups of the sync group.
@@ -360,7 +367,7 @@ impl Runner {
             Inactive::Fault(_) => Readiness::Fault(self.inputs.group.name.clone()),
             Inactive::Starting | Inactive::Leaving => Readiness::Waiting,
         };
-        self.member.publish(self.inputs.options.sync_group.clone(), readiness);
+        self.sync_group_member.publish(self.inputs.options.sync_group.clone(), readiness);
 
         self.report.master = None;
         self.report.fault = None;
@@ -389,7 +396,7 @@ impl Runner {
             return Err(Inactive::Fault(format!("main loop stalled for {STALL_TIMEOUT:?}")));
         }
 
-        for (tracker, result) in self.inputs.group.track.iter().zip(&self.report.results) {
+        for (tracker, result) in self.inputs.group.track.iter().zip(&self.report.track_results) {
             match result {
                 // A tracker without a weight causes a fault instead of changing the priority.
                 Some(Err(error)) if tracker.weight == 0 => {
@@ -435,34 +442,35 @@ impl Runner {
             address,
             priority: self.report.priority,
             interval: group.interval,
-            // Do not preempt before the master's NAT flows have been replicated here.
+            // `None` disables preemption, which must wait until the master's NAT flows have been replicated here.
             preempt_delay: if self.inputs.catching_up { None } else { preempt_delay },
         }
     }
 
-    /// Opens the sockets at `endpoint`, and creates the VRRP state machine. In an upgrade, that continues from the old
-    /// agent's `position`. Without one, this host first ends any earlier session and ownership, and starts as a backup.
+    /// Opens the sockets at `endpoint`, and creates the VRRP state machine. In an upgrade, the machine continues from
+    /// the old agent's `saved_state`. Without one, this host first ends any earlier session and ownership, and starts
+    /// as a backup.
     fn open_session(
         &mut self,
         endpoint: Endpoint,
         settings: Settings,
-        position: Option<Position>,
+        saved_state: Option<Position>,
     ) -> Result<(Router, Sockets), Inactive> {
-        if position.is_none() {
+        if saved_state.is_none() {
             self.leave();
         }
 
         let sockets = Sockets::open(endpoint).map_err(|error| {
             Inactive::Fault(format!("failed to open a VRRP socket on {}: {error}", endpoint.source))
         })?;
-        let Some(position) = position else {
+        let Some(saved_state) = saved_state else {
             return Ok((Router::new(settings, now()), sockets));
         };
 
         // A master takes over the old agent's ownership in the kernel.
-        let router = Router::resume(settings, position);
+        let router = Router::resume(settings, saved_state);
         if let vrrp::State::Master(lease) = router.state() {
-            self.offer(lease);
+            self.renew_ownership(lease);
         }
         Ok((router, sockets))
     }
@@ -493,9 +501,11 @@ impl Runner {
     fn check_settings(&mut self, other: &Advertisement, source: IpAddr) -> Option<Received> {
         let own = self.inputs.group.advertisement();
 
-        // A password on only one side is tolerated, because keepalived sends none under `vrrp_strict`, whatever its
-        // file says. It then discards this host's advertisements.
+        // A password on only one side does not make this host discard the advertisement, because keepalived sends none
+        // under `vrrp_strict`, whatever its file says. That peer still discards this host's advertisements, and so
+        // ignores its priority.
         let only_one_has_password = own.password.is_some() != other.password.is_some();
+        // Discard the advertisement if the settings are incompatible.
         if let Some(mismatch) = Mismatch::between(&own, other) {
             let is_tolerated = mismatch == Mismatch::Password && only_one_has_password;
             if mismatch.is_fatal() && !is_tolerated {
@@ -504,19 +514,20 @@ impl Runner {
             }
         }
 
-        let has_other_list = self.peer_list.observe(&own, other, source, now());
-        // A different list of VIPs is tolerated too, so compare the remaining settings with the lists made equal.
+        let has_other_vips = self.peer_vips.observe(&own, other, source, now());
+        // Accept it otherwise, but warn of any difference. Compare again with equal lists of VIPs, to find the
+        // differences in the other settings.
         let with_same_list = Advertisement { addresses: other.addresses.clone(), ..own };
-        let mismatch = Mismatch::between(&with_same_list, other);
+        let settings_mismatch = Mismatch::between(&with_same_list, other);
 
         if only_one_has_password {
             self.warn(format!(
                 "{source} has a different password, and one of the two is empty, so priorities do \
                  not apply; set the same one"
             ));
-        } else if let Some(mismatch) = mismatch {
+        } else if let Some(mismatch) = settings_mismatch {
             self.warn(format!("{source} {mismatch}"));
-        } else if has_other_list {
+        } else if has_other_vips {
             self.warn(format!("{source} {}", Mismatch::Addresses));
         }
 
@@ -524,14 +535,14 @@ impl Runner {
             source,
             priority: other.priority,
             interval: other.interval,
-            mismatched: mismatch.is_some(),
+            mismatched: settings_mismatch.is_some(),
         })
     }
 
     /// Carries out what the state machine has decided, in the order that [`Router`] requires: stops answering for the
     /// VIPs if this host is no longer master, sends an advertisement if there is a `priority`, and then starts or
     /// extends its ownership.
-    fn apply(&mut self, router: &mut Router, sockets: &Sockets, priority: Option<u8>) {
+    fn apply_router_state(&mut self, router: &mut Router, sockets: &Sockets, priority: Option<u8>) {
         let lease = match router.state() {
             vrrp::State::Master(lease) => Some(lease),
             vrrp::State::Backup { .. } | vrrp::State::Claiming => None,
@@ -544,10 +555,10 @@ impl Runner {
             }
         }
 
-        // A failed send is ignored if the interface is down and the group tolerates that (`is_cut_off`).
+        // Send errors are ignored while the interface is down, if the group is configured to tolerate that.
         if let Some(priority) = priority
             && let Err(error) = self.advertise(sockets, priority)
-            && !self.inputs.is_cut_off
+            && !self.inputs.ignores_send_errors
         {
             self.warn(format!(
                 "failed to send an advertisement: {error}; allow IP protocol 112 in the firewall"
@@ -565,7 +576,7 @@ impl Runner {
             if has_become_master {
                 self.report.epoch += 1;
             }
-            self.offer(lease);
+            self.renew_ownership(lease);
         }
     }
 
@@ -589,16 +600,16 @@ impl Runner {
         let own = Advertisement { priority, ..group.advertisement() };
         sockets.send(&own, &group.peers)?;
 
-        if let Some(repetition) = self.peer_list.repetition(&own) {
+        if let Some(repetition) = self.peer_vips.repetition(&own) {
             sockets.send(&repetition, &group.peers)?;
         }
         Ok(())
     }
 
     /// Lets the kernel answer for the group's VIPs until the end of `lease`.
-    fn offer(&mut self, lease: Lease) {
+    fn renew_ownership(&mut self, lease: Lease) {
         self.lease = Some(lease);
-        self.offered_until = lease.until;
+        self.owned_until = lease.until;
 
         let term = Term { epoch: self.report.epoch, until: lease.until.as_nanos() as u64 };
         for vip in &self.inputs.group.vips {
@@ -616,6 +627,7 @@ impl Runner {
     fn end_lease(&mut self) -> bool {
         let inherited_until = self.inherited_until.take();
         let has_inherited_lease = inherited_until.is_some_and(|until| now() < until);
+        // Revoke the ownership that the previous agent has left in the kernel.
         if has_inherited_lease && let Err(error) = self.context.fence.end_left() {
             error!(%error, "failed to end the previous agent's VIP ownership");
             return false;

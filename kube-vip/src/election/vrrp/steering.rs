@@ -60,8 +60,8 @@ impl Steering {
         self.is_drained
     }
 
-    /// Drains this host or ends that, which cancels any earlier `move`. A newly drained host begins to yield the master
-    /// role.
+    /// Starts or ends the draining of this host. Either change cancels the effect of an earlier `kube-vip move`
+    /// command. A newly drained host begins to yield the master role.
     pub(super) fn set_drained(&mut self, is_drained: bool, now: Duration) {
         if self.is_drained == is_drained {
             return;
@@ -98,12 +98,12 @@ impl Steering {
     /// Returns whether a master that `move` or `drain` has ordered to yield should resign now, and records that, so
     /// that it is true only once per order.
     ///
-    /// Being preempted leaves no gap, so the master first waits for that if the peers preempt. They are assumed to if
-    /// this host does.
+    /// If a peer preempts the master, the VIPs are never without an owner. So the master first waits for that, if it
+    /// can expect it.
     pub(super) fn take_resignation(&mut self, group: &Group, now: Duration) -> bool {
         let Some(pending) = &mut self.pending else { return false };
 
-        // If the peers preempt, give them time to do so.
+        // The peers are assumed to have this host's settings. Wait for them only if they preempt without a delay.
         let mut resign_at = pending.since;
         let peers_preempt = group.preempt_delay == Some(Duration::ZERO);
         if peers_preempt {
@@ -119,15 +119,16 @@ impl Steering {
         true
     }
 
-    /// Advances a `move` after each step of the router, which is now in `role`. It ends an order that has timed out,
-    /// and adjusts the priority offset that keeps preemption from undoing a move. `base` is the priority without it.
-    pub(super) fn observe(&mut self, role: Role, base: u8, group: &Group, now: Duration) {
+    /// Advances a `kube-vip move` command (`pending`) after each step of the router, which is now in `role`. It ends a
+    /// command that has timed out, and adjusts the priority offset that keeps preemption from undoing a move. `base` is
+    /// the priority without that offset.
+    pub(super) fn advance_move(&mut self, role: Role, base: u8, group: &Group, now: Duration) {
         let timeout = MAX_INTERVALS * group.interval.max(Duration::from_secs(1));
         self.pending.take_if(|pending| now > pending.since + timeout);
 
         match (self.pending, role) {
             (Some(pending), _) => self.advance_order(pending, role, base),
-            // Without an order, an offset lasts only while it favours the current role.
+            // Without a command, a master keeps only a raised priority, and a backup only a lowered one.
             (None, Role::Master) => self.offset = self.offset.max(0),
             (None, Role::Backup(_)) => self.offset = self.offset.min(0),
         }
@@ -183,15 +184,15 @@ mod tests {
         let mut steering = Steering::default();
 
         steering.begin(MoveOrder::Take, NOW);
-        steering.observe(Role::Backup(Some(150)), 100, &group, NOW);
+        steering.advance_move(Role::Backup(Some(150)), 100, &group, NOW);
         assert_eq!(steering.preempt_delay(&group), Some(Duration::ZERO));
 
-        steering.observe(Role::Master, 100, &group, NOW);
+        steering.advance_move(Role::Master, 100, &group, NOW);
         assert_eq!(steering.priority(100), 151);
         assert_eq!(steering.priority(80), 131, "a tracker fails");
         assert_eq!(steering.preempt_delay(&group), None);
 
-        steering.observe(Role::Backup(Some(150)), 80, &group, NOW);
+        steering.advance_move(Role::Backup(Some(150)), 80, &group, NOW);
         assert_eq!(steering.priority(100), 100);
     }
 
@@ -204,10 +205,10 @@ mod tests {
         assert_eq!(steering.priority(150), 1);
         assert!(!steering.take_resignation(&group, NOW));
 
-        steering.observe(Role::Backup(Some(100)), 150, &group, NOW);
+        steering.advance_move(Role::Backup(Some(100)), 150, &group, NOW);
         assert_eq!(steering.priority(150), 99);
 
-        steering.observe(Role::Master, 150, &group, NOW);
+        steering.advance_move(Role::Master, 150, &group, NOW);
         assert_eq!(steering.priority(150), 150);
     }
 
@@ -218,8 +219,8 @@ mod tests {
 
         steering.set_drained(true, NOW);
         assert!(steering.take_resignation(&group, NOW));
-        steering.observe(Role::Backup(None), 150, &group, NOW);
-        steering.observe(Role::Master, 150, &group, NOW);
+        steering.advance_move(Role::Backup(None), 150, &group, NOW);
+        steering.advance_move(Role::Master, 150, &group, NOW);
 
         assert!(!steering.take_resignation(&group, 2 * NOW));
         assert_eq!(steering.priority(150), 1);

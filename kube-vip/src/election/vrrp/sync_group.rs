@@ -27,7 +27,7 @@ pub(super) struct Entry {
 pub(super) struct Member {
     key: u64,
     board: Board,
-    changes: watch::Receiver<BTreeMap<u64, Entry>>,
+    entries: watch::Receiver<BTreeMap<u64, Entry>>,
 }
 
 impl Member {
@@ -35,7 +35,7 @@ impl Member {
     /// It starts as waiting.
     pub(super) fn join(board: &Board, sync_group: Option<String>) -> Self {
         let key = board.borrow().last_key_value().map_or(0, |(key, _)| key + 1);
-        let member = Self { key, board: board.clone(), changes: board.subscribe() };
+        let member = Self { key, board: board.clone(), entries: board.subscribe() };
         member.publish(sync_group, Readiness::Waiting);
         member
     }
@@ -55,10 +55,10 @@ impl Member {
         self.board.borrow().get(&self.key).map(|entry| entry.readiness.clone())
     }
 
-    /// The worst readiness among the other VRRP groups in `sync_group`; `Ready` if there are none. Marks the board as
-    /// seen, so that [`Self::changed`] waits for the next change.
-    pub(super) fn worst_of_others(&mut self, sync_group: Option<&String>) -> Readiness {
-        let entries = self.changes.borrow_and_update();
+    /// The worst readiness among the other VRRP groups in `sync_group`; `Ready` if there are none. Marks the groups'
+    /// entries as seen, so that [`Self::changed`] waits for the next change.
+    pub(super) fn worst_readiness_of_others(&mut self, sync_group: Option<&String>) -> Readiness {
+        let entries = self.entries.borrow_and_update();
         if sync_group.is_none() {
             return Readiness::Ready;
         }
@@ -73,7 +73,7 @@ impl Member {
     }
 
     pub(super) async fn changed(&mut self) {
-        let _ = self.changes.changed().await;
+        let _ = self.entries.changed().await;
     }
 }
 

@@ -94,14 +94,16 @@ fn spawn_check(name: String, check: Check, first: TrackResult) -> watch::Receive
 ///
 /// As in keepalived, the first result counts at once, and later ones after `fall` or `rise` in a row.
 async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) {
-    let HealthCheck { fall, rise, .. } = check.how;
-    let is_period_from_end =
-        check.how.options.as_ref().is_some_and(|options| options.is_period_from_end);
+    let settings = &check.how;
+    let HealthCheck { fall, rise, .. } = *settings;
+    let waits_from_probe_end =
+        settings.options.as_ref().is_some_and(|options| options.is_period_from_end);
     let mut prober = Prober::new(check);
 
-    // The threshold counts the results in a row. It is `None` until there is a result, which may be an old agent's.
+    // After an upgrade, the channel starts with the old agent's last result.
     let inherited = results.borrow().clone();
-    let mut threshold = inherited.map(|result| Threshold::new(result.is_ok(), fall, rise));
+    // This counts the results in a row. It is `None` until there is a first result.
+    let mut streak = inherited.map(|result| Threshold::new(result.is_ok(), fall, rise));
     let mut last_could_run = true;
 
     loop {
@@ -109,7 +111,7 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         let result = match prober.probe().await {
             Outcome::Passed => Some(Ok(())),
             // A check that could not run keeps its last result, if it has one.
-            Outcome::CouldNotRun(error) if threshold.is_some() => {
+            Outcome::CouldNotRun(error) if streak.is_some() => {
                 if last_could_run {
                     warn!(name, %error, "tracked check could not run; keeping its last result");
                 }
@@ -119,12 +121,12 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         };
         last_could_run = result.is_some();
 
-        let period = match result {
-            Some(result) => handle_result(name, result, &check.how, &mut threshold, results),
-            None => check.how.period,
+        let time_to_next_probe = match result {
+            Some(result) => handle_result(name, result, settings, &mut streak, results),
+            None => settings.period,
         };
-        let period_start = if is_period_from_end { Instant::now() } else { started };
-        sleep_until(period_start + period).await;
+        let period_start = if waits_from_probe_end { Instant::now() } else { started };
+        sleep_until(period_start + time_to_next_probe).await;
     }
 }
 
@@ -133,28 +135,30 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
 fn handle_result(
     name: &str,
     result: Result<(), String>,
-    how: &HealthCheck,
-    threshold: &mut Option<Threshold>,
-    results: &watch::Sender<TrackResult>,
+    settings: &HealthCheck,
+    streak: &mut Option<Threshold>,
+    published: &watch::Sender<TrackResult>,
 ) -> Duration {
     let has_passed = result.is_ok();
-    let has_changed = record_result(threshold, has_passed, how);
+    let has_changed = record_result(streak, has_passed, settings);
     if has_changed {
-        publish(name, result, results);
+        publish(name, result, published);
     }
 
-    let is_up = matches!(*results.borrow(), Some(Ok(())));
-    period_after(how, is_up, has_passed)
+    let is_up = matches!(*published.borrow(), Some(Ok(())));
+    period_after(settings, is_up, has_passed)
 }
 
-/// Counts a result towards the `threshold`, and returns whether it is the first or changes the check's state.
-fn record_result(threshold: &mut Option<Threshold>, has_passed: bool, how: &HealthCheck) -> bool {
-    let has_changed = match threshold {
-        Some(threshold) => threshold.record(has_passed).is_some(),
+/// Counts a result in the `streak` of results in a row, and returns whether it is the first or changes the check's
+/// state.
+fn record_result(streak: &mut Option<Threshold>, has_passed: bool, settings: &HealthCheck) -> bool {
+    let has_changed = match streak {
+        Some(streak) => streak.record(has_passed).is_some(),
         None => true,
     };
     if has_changed {
-        *threshold = Some(Threshold::new(has_passed, how.fall, how.rise));
+        // Count from the new state. After the first result, this also creates the counter.
+        *streak = Some(Threshold::new(has_passed, settings.fall, settings.rise));
     }
     has_changed
 }

@@ -32,16 +32,17 @@ impl Election for Candidates {
             let candidate = self.candidates.get(&lease.cloned());
             candidate.is_some_and(|candidate| candidate.has_silent_holder(&self.silent_peers))
         };
-        self.postponed.update(&before.vips, &config.vips, has_silent_holder, Instant::now());
+        self.postponed_moves.update(&before.vips, &config.vips, has_silent_holder, Instant::now());
         self.apply_config(config);
     }
 
-    /// Before each plan, resumes the postponed moves of addresses between Leases, and brings the candidates in line
-    /// with the registry of Service addresses.
+    /// Does the election's pending work before each plan. It resumes the postponed moves of addresses between Leases,
+    /// and brings the candidates in line with the registry, which records the Lease of each Service address.
     fn settle(&mut self, config: &Config) {
         self.resume_moves(config);
 
         let Some(registry) = &mut self.registry else { return };
+        // Stop waiting for the removed addresses that their owner has given up.
         registry.update_departures();
 
         // If several Services share an address, one's Lease decides its owner. The others' Leases are "companions",
@@ -49,16 +50,16 @@ impl Election for Candidates {
         let mut ownership = registry.ownership.lock();
         ownership.set_silent_peers(&self.silent_peers);
         ownership.refresh();
-        let mut companions = ownership.companion_parts();
+        let mut companion_participations = ownership.companion_parts();
         drop(ownership);
 
         // A Service's `leaseName` may name a shard or the main Lease, but must not affect who holds those.
-        companions.retain(|lease, _| {
-            let is_shard_or_main = self.shards.contains(lease) || self.key(lease).is_none();
+        companion_participations.retain(|lease, _| {
+            let is_shard_or_main = self.shards.contains(lease) || self.key(lease) == MAIN_LEASE;
             !is_shard_or_main
         });
 
-        self.set_participations(companions);
+        self.set_participations(companion_participations);
         self.sync_candidates(config);
     }
 
@@ -72,7 +73,8 @@ impl Election for Candidates {
         for (lease, candidate) in &self.candidates {
             by_lease.insert(lease.clone(), candidate.role());
         }
-        cache.update(by_lease, &self.postponed.apply(config).vips, grants)
+        // An address whose move to another Lease is postponed still follows its old Lease.
+        cache.update(by_lease, &self.postponed_moves.with_old_leases(config).vips, grants)
     }
 
     fn holds(&self, lease: Option<&LeaseName>) -> bool {
@@ -87,10 +89,12 @@ impl Election for Candidates {
     /// The state that is common to all Leases, for planning and for the status.
     fn summary(&self) -> Summary {
         let now = Instant::now();
-        let carrier_timeouts =
-            self.candidates.values().filter_map(|candidate| candidate.carrier.changes_in(now));
+        let carrier_timeouts = self
+            .candidates
+            .values()
+            .filter_map(|candidate| candidate.carrier.time_until_change(now));
         let departure_timeout =
-            self.registry.as_ref().and_then(|registry| registry.departures.changes_in(now));
+            self.registry.as_ref().and_then(|registry| registry.departures.time_until_change(now));
 
         Summary {
             can_hand_over: self.candidates.values().any(Candidate::can_hand_over),
@@ -108,12 +112,15 @@ impl Election for Candidates {
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
         // With etcd, peers take over as soon as the lease ends, so the kernel must enforce the deadline (`fenced`). A
         // Kubernetes Lease leaves the owner time to step down.
-        let needs_fence = matches!(self.candidacy.by, ElectionStore::Etcd { .. });
+        let store = &self.candidacy.by;
+        let needs_fence = matches!(store, ElectionStore::Etcd { .. });
         self.is_eligible = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
 
-        let config = &*self.postponed.apply(config);
+        // An address whose move to another Lease is postponed still counts for its old Lease.
+        let config = &*self.postponed_moves.with_old_leases(config);
         self.set_links(config, eligibility.links);
-        self.follow_carriers(config, &eligibility);
+        // Combine `is_eligible` with the state of each Lease's interfaces, and tell its candidate.
+        self.update_lease_eligibility(config, &eligibility);
     }
 
     fn set_unreachable(&mut self, checks: BTreeSet<Check>) {
@@ -124,13 +131,13 @@ impl Election for Candidates {
         self.silent_peers = peers;
     }
 
-    /// Gives other hosts a head start while this one still lacks the owner's flows. Also applies the local API server's
-    /// health and the preferred node to the main Lease.
+    /// Makes this host defer to others in all elections while it is `catching_up`, that is, still lacks the owner's
+    /// flows. Also applies the local API server's health and the preferred node to the main Lease.
     fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
-        // Running without eBPF (`degraded`) is ignored: if all hosts did, all would wait for each other.
-        self.is_reserve = priority.catching_up;
+        // `priority.degraded` (no eBPF) is ignored: in a cluster without eBPF, all hosts would defer to each other.
+        self.defers_to_others = priority.catching_up;
         for candidate in self.candidates.values() {
-            candidate.set_reserve(self.is_reserve);
+            candidate.set_defers_to_others(self.defers_to_others);
         }
 
         self.apply_server_health(config, priority);
@@ -154,15 +161,16 @@ impl Election for Candidates {
         self.failover_delay = failover_delay;
     }
 
-    /// At shutdown, marks the Leases that this host keeps for the failover delay instead of releasing them, because the
-    /// agent may soon be back. These are the ones whose move would end connections through the service proxy.
+    /// At shutdown, marks the Leases that this host does not release at once, because the agent may soon be back. It
+    /// holds them for the failover delay. Only Leases whose move would end connections through the service proxy are
+    /// marked.
     fn expect_restart(&mut self, config: &Config) {
         let Some(costs) = &self.assignment.costs else { return };
 
-        // The API server must have a record of every Lease that this host owns; `kept` counts those without one.
-        let are_all_recorded = self.agent_group().is_some_and(|group| group.report().kept == 0);
+        // A Lease is held for a restart only through the API server. `kept` counts those that are owned without it.
+        let owns_all_through_api = self.agent_group().is_some_and(|group| group.report().kept == 0);
         // The fence must be able to end the ownership in the kernel early, in case the agent does not come back.
-        if self.failover_delay.is_zero() || !are_all_recorded || !self.fence.can_shorten() {
+        if self.failover_delay.is_zero() || !owns_all_through_api || !self.fence.can_shorten() {
             return;
         }
 
@@ -173,7 +181,7 @@ impl Election for Candidates {
         for (lease, candidate) in &mut self.candidates {
             let is_proxied = matches!(costs.get(lease), Some(MoveCost::ProxiedPort(_)));
             if is_proxied && candidate.owns() && !routed_leases.contains(&lease.as_ref()) {
-                candidate.restart_time = Some(self.failover_delay);
+                candidate.restart_grace = Some(self.failover_delay);
             }
         }
     }

@@ -33,8 +33,8 @@ impl LeaseLinks<'_> {
         self.interfaces.len() > 1 && self.interfaces.values().any(|is_up| !is_up)
     }
 
-    /// If agents have found one of these interfaces dead although it has a carrier, for how long it had been dead by
-    /// then. Zero otherwise.
+    /// How long it took the agents to notice that one of these interfaces is dead although it has a carrier. Returns
+    /// the longest such time, or zero if none is dead.
     fn detection_time(
         &self,
         group: Option<&AgentGroup>,
@@ -54,7 +54,11 @@ impl LeaseLinks<'_> {
 
 impl Candidates {
     /// Decides for each Lease whether this host may own it, from the carrier state of the interfaces that its VIPs use.
-    pub(super) fn follow_carriers(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
+    pub(super) fn update_lease_eligibility(
+        &mut self,
+        config: &Config,
+        eligibility: &Eligibility<'_>,
+    ) {
         let mut by_lease = self.links_by_lease(config, eligibility);
         let has_uplink = eligibility.has_carrier(&config.interface);
         let now = Instant::now();
@@ -67,7 +71,8 @@ impl Candidates {
                 .unwrap_or(LeaseLinks::without_addresses(has_uplink));
             let owns = candidate.owns();
 
-            // If a move would end connections, a lost carrier is tolerated for the rest of the failover delay.
+            // If a move would end connections, a dead link is tolerated for the failover delay. The time that it took
+            // to notice the failure counts toward that delay.
             let detection_time = links.detection_time(group.as_ref(), eligibility);
             let delay = if self.assignment.move_may_end_connections(lease) {
                 self.failover_delay.saturating_sub(detection_time)
@@ -76,7 +81,8 @@ impl Candidates {
             };
             candidate.carrier.set_failover_delay(delay, owns);
 
-            // Tell the other agents of a lost link. A handover gains nothing if all of them have lost one too.
+            // Tell the other agents of a lost link, and learn whether all of them have lost one too. A handover then
+            // gains nothing.
             if let Some(group) = &group {
                 let is_lost_everywhere =
                     group.share_lost_link(lease.as_ref(), links.has_lost_link());
@@ -85,16 +91,16 @@ impl Candidates {
                 }
             }
 
+            // Only an owner has a Lease to hand over, and only to a peer that is alive.
             let has_successor = owns && has_live_peer;
-            let may_own = update_carrier(candidate, &links, has_successor, now);
+            let may_own = update_may_own(candidate, &links, has_successor, now);
             // A stopping agent is not eligible, but keeps the Leases for which it expects to be restarted.
-            let is_competing = self.is_eligible || candidate.restart_time.is_some();
+            let is_competing = self.is_eligible || candidate.restart_grace.is_some();
             candidate.set_eligible(is_competing && may_own);
         }
     }
 
-    /// For each Lease, the interfaces of its VIPs and whether any has a carrier; `has_carrier` is `None` if this host
-    /// cannot serve the Lease. The main Lease has the key `None`.
+    /// For each Lease, the interfaces of its VIPs and whether any has a carrier. The main Lease has the key `None`.
     fn links_by_lease<'a>(
         &self,
         config: &'a Config,
@@ -106,22 +112,24 @@ impl Candidates {
             if let Some(name) = config.interface_for(vip) {
                 let is_up = eligibility.has_carrier(name);
                 links.interfaces.insert(name, is_up);
-                links.has_carrier = Some(is_up || links.has_carrier == Some(true));
+                let is_earlier_one_up = links.has_carrier == Some(true);
+                links.has_carrier = Some(is_up || is_earlier_one_up);
             }
         }
 
-        // One VIP that this host cannot serve rules out its whole Lease.
+        // One VIP that this host cannot serve rules out its whole Lease, which `has_carrier: None` stands for.
         for vip in eligibility.unservable.iter().filter_map(|address| config.vips.get(address)) {
             by_lease.entry(vip.lease()).or_default().has_carrier = None;
         }
 
         // A Service that waits for an address from DHCP has no VIP yet, but needs a node with its interface. That
-        // applies only if it has a Lease of its own, because it must not block the other Services of a shard.
+        // applies only if it has a Lease of its own, because it must not block other Services that share its Lease.
         for client in config.network.dhcp.values() {
             if let Some(lease) = &client.lease
                 && let Some(name) = &client.interface
-                && self.assignment.dedicated.contains_key(lease)
+                && self.assignment.dedicated_leases.contains_key(lease)
             {
+                // The Service may name the interface by an altname.
                 let name = primary_name(name, eligibility.links).unwrap_or(name);
                 let links = LeaseLinks::without_addresses(eligibility.has_carrier(name));
                 by_lease.entry(Some(lease)).or_insert(links);
@@ -132,19 +140,22 @@ impl Candidates {
 }
 
 /// Records the state of a Lease's `links` in its `candidate`, and returns whether they let this host own the Lease.
-/// They normally do not once all have been down for a grace period, nor while the Lease is offered to a successor
-/// because one has failed.
-fn update_carrier(
+///
+/// The result is normally false once all links have been down for a grace period. It is also false for a while after
+/// one link has failed, so that a successor can take the Lease.
+fn update_may_own(
     candidate: &mut Candidate,
     links: &LeaseLinks<'_>,
     has_successor: bool,
     now: Instant,
 ) -> bool {
+    // A host without a carrier may be allowed to own a Lease that no other host has taken.
     let has_other_owner = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
     let carrier = &mut candidate.carrier;
 
     let is_eligible = match links.has_carrier {
         Some(is_up) => carrier.update_eligibility(is_up, has_other_owner, now),
+        // This host cannot serve the Lease at all.
         None => false,
     };
     let is_handing_over = carrier.update_handover(&links.interfaces, has_successor, now);

@@ -24,20 +24,23 @@ impl Candidates {
             return;
         }
 
-        // The agents tell each other whose server is unhealthy, so that they do not all wait for a better one.
+        // An agent with an unhealthy server waits for others to take the Lease. The agents tell each other who is
+        // waiting, so that they do not wait in vain if all servers are unhealthy.
         if let Some(group) = self.agent_group() {
-            group.announce_reserves();
+            group.announce_waiting();
         }
 
+        let check_results = priority.health;
+        let check_settings = &check.how;
         let situation = local_server::Situation {
-            health: priority.health.get(&check),
+            health: check_results.get(&check),
             is_unreachable: self.unreachable.contains(&check),
             owns: main.owns(),
             reaches_api: self.agent_group().is_none_or(AgentGroup::reaches_api),
-            has_better_peer: self.agent_group().and_then(AgentGroup::has_better_owner),
-            check_time: check.how.period + check.how.timeout,
+            has_better_peer: self.agent_group().and_then(AgentGroup::has_better_peer),
+            check_time: check_settings.period + check_settings.timeout,
         };
-        let participation = self.server.participation(situation, Instant::now());
+        let participation = self.server_history.participation(situation, Instant::now());
 
         // With a preferred node, `apply_preference` combines this decision with its own, and tells the candidate.
         if config.features.preferred_node.is_none() {
@@ -53,26 +56,29 @@ impl Candidates {
         self.server_participation = participation;
     }
 
-    /// Steers the main Lease towards the node that `cp_preferred_node` names. If this node's own API server is
-    /// unhealthy, the decision that follows from that takes precedence.
+    /// Steers the main Lease towards the node that `cp_preferred_node` names. The preference applies only while the
+    /// health check of this node's API server lets it compete; otherwise `server_participation` decides.
     pub(super) fn apply_preference(&mut self, config: &Config) {
         let Some(preferred) = &config.features.preferred_node else { return };
         let Some(main) = self.candidates.get(&MAIN_LEASE) else { return };
 
         let holder = main.holder();
         let placement = &self.assignment.placement;
+        let store = &self.candidacy.by;
         let situation = Situation {
-            host: self.candidacy.by.node(),
+            host: store.node(),
             holder: holder.as_deref(),
             is_preferred_down: self
                 .agent_group()
-                .is_some_and(|group| group.misses(&preferred.name)),
-            // Connections survive a handover only if this node forwards them itself, and that node is its peer.
+                .is_some_and(|group| group.is_silent(&preferred.name)),
+            // Connections survive a handover only if this node forwards them without the service proxy, and is
+            // connected to the preferred node's agent.
             can_hand_over: placement.forwards && placement.peers.contains(&preferred.name),
         };
         let participation = self.preference.participation(preferred, situation, Instant::now());
 
-        if self.server_participation == Participation::Takes {
+        let may_compete = self.server_participation == Participation::Takes;
+        if may_compete {
             main.set_participation(participation);
         } else {
             main.set_participation(self.server_participation);

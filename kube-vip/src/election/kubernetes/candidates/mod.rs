@@ -5,6 +5,7 @@ mod links;
 mod main_lease;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use super::preference::Preference;
 use super::rebalance::Rebalancer;
 use super::registry::Registry;
 use super::verified::Verified;
-use super::writer::Writer;
+use super::writer::OwnershipWriter;
 use super::{Candidacy, ElectionStore};
 use crate::config::Config;
 use crate::drivers::dataplane::Fence;
@@ -52,7 +53,7 @@ pub struct Candidates {
     /// The Leases that Service addresses are spread over.
     shards: BTreeSet<LeaseName>,
     assignment: Assignment,
-    postponed: PostponedMoves,
+    postponed_moves: PostponedMoves,
     /// The configuration has changed since the Leases were last placed.
     is_placement_due: bool,
     shared_watch: SharedWatch,
@@ -60,9 +61,9 @@ pub struct Candidates {
     failover_delay: Duration,
     is_eligible: bool,
     /// Other hosts get a head start for all Leases.
-    is_reserve: bool,
+    defers_to_others: bool,
     /// Health history of this node's API server.
-    server: LocalServer,
+    server_history: LocalServer,
     /// The checks whose backend accepts no connections.
     unreachable: BTreeSet<Check>,
     silent_peers: BTreeSet<String>,
@@ -71,7 +72,7 @@ pub struct Candidates {
     /// Time of the main loop's last iteration.
     heartbeat: watch::Receiver<Instant>,
     /// Holder and shard count advertised by the first shard, if Leases are sharded.
-    first_shard: Option<watch::Receiver<Option<ShardCount>>>,
+    advertised_shard_count: Option<watch::Receiver<Option<ShardCount>>>,
 }
 
 impl Candidates {
@@ -110,9 +111,10 @@ impl Candidates {
         let shards =
             candidacy.services.iter().flat_map(|services| services.leases.names()).collect();
 
-        let first_shard = watch_shard_count(&candidacy, &shared_watch);
+        let advertised_shard_count = watch_shard_count(&candidacy, &shared_watch);
+        let store = &candidacy.by;
         let mut registry = None;
-        if let ElectionStore::Lease { settings: main, .. } = &candidacy.by
+        if let ElectionStore::Lease { settings: main, .. } = store
             && let Some(settings) = candidacy.registry.clone()
         {
             let group = group.as_ref().map(|tasks| tasks.handle.clone());
@@ -130,28 +132,30 @@ impl Candidates {
             verified: Verified::default(),
             shards,
             assignment: Assignment { rebalancer, ..Assignment::default() },
-            postponed: PostponedMoves::default(),
+            postponed_moves: PostponedMoves::default(),
             is_placement_due: true,
             shared_watch,
             link_down_policy,
             failover_delay: Duration::ZERO,
             is_eligible: true,
-            is_reserve: false,
-            server: LocalServer::default(),
+            defers_to_others: false,
+            server_history: LocalServer::default(),
             unreachable: BTreeSet::new(),
             silent_peers: BTreeSet::new(),
             server_participation: Participation::default(),
             preference: Preference::default(),
             heartbeat,
-            first_shard,
+            advertised_shard_count,
         };
 
+        // Start the candidates. There is no previous configuration, so the current one stands in for it.
         candidates.configure(config, config);
         candidates.set_links(config, &all_links);
         Ok(candidates)
     }
 
-    /// Like [`Self::new`], but does not probe links for legacy owners.
+    /// Like [`Self::new`], but without a list of this host's interfaces. It therefore cannot use ARP or neighbour
+    /// discovery to find other owners of an address, such as Go kube-vip.
     #[deprecated = "elections no longer use peer probes; use `Candidates::new`"]
     pub fn start(
         config: &Config,
@@ -161,6 +165,7 @@ impl Candidates {
         _probes: watch::Receiver<Probes>,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
+        // The list of interfaces stays empty.
         let (_sender, links) = watch::channel(Links::new());
         Self::new(config, candidacy, fence, link_down_policy, links, heartbeat)
     }
@@ -169,14 +174,15 @@ impl Candidates {
         self.candidacy.by.key(lease.clone())
     }
 
-    /// Applies `config`, except for the moves of addresses that are postponed: moves VIPs between Leases, and starts or
-    /// stops candidates, without affecting other Leases.
+    /// Applies `config`: moves VIPs between Leases, and starts or stops candidates, without affecting other Leases. An
+    /// address whose move is postponed stays with its old Lease.
     fn apply_config(&mut self, config: &Config) {
-        let config = &*self.postponed.apply(config);
+        let config = &*self.postponed_moves.with_old_leases(config);
         if let Some(group) = self.agent_group() {
             group.configure(config);
         }
-        self.lease_vips.configure(&config.vips, self.registry.is_some());
+        let has_registry = self.registry.is_some();
+        self.lease_vips.configure(&config.vips, has_registry);
 
         // A VIP ends under its old Lease before it starts under the new one.
         for (lease, candidate) in &self.candidates {
@@ -187,7 +193,8 @@ impl Candidates {
         }
 
         // The main Lease records which of its VIPs have passed conflict detection.
-        if matches!(self.candidacy.by, ElectionStore::Lease { .. }) {
+        let uses_kubernetes_leases = matches!(self.candidacy.by, ElectionStore::Lease { .. });
+        if uses_kubernetes_leases {
             let main_vips = self.lease_vips.vips_of(&MAIN_LEASE);
             self.verified.configure(main_vips.iter());
         }
@@ -202,8 +209,8 @@ impl Candidates {
     /// Updates what decides on which node each Service Lease belongs. Must run while the candidates of the previous
     /// configuration still exist, because their holders show where the addresses are now.
     fn update_assignment(&mut self, config: &Config) {
-        self.assignment.dedicated = dedicated_leases(config, &self.shards);
-        self.assignment.incumbents.configure(
+        self.assignment.dedicated_leases = dedicated_leases(config, &self.shards);
+        self.assignment.previous_owners.configure(
             &config.vips,
             |lease| self.candidates.get(&lease.cloned())?.holder(),
             Instant::now(),
@@ -212,27 +219,29 @@ impl Candidates {
     }
 
     /// Completes the moves of addresses to other Leases that were postponed because their owner had stopped answering.
-    /// A move proceeds once the address has a live owner under its old Lease again, or after a timeout.
+    ///
+    /// The old Lease must fail over first, or the address would stay blocked until that Lease expires. So a move
+    /// proceeds once the address has a live owner under its old Lease again, or after a timeout.
     fn resume_moves(&mut self, config: &Config) {
-        if self.postponed.is_empty() {
+        if self.postponed_moves.is_empty() {
             return;
         }
 
         let grants = self.registry.as_ref().map(Registry::grants);
-        let is_any_resumed = self.postponed.resume(
-            |address, old_lease| {
-                let Some(candidate) = self.candidates.get(&old_lease.cloned()) else {
-                    return false;
-                };
-                if candidate.owns() {
-                    // This host answers for the address only once the address registry, if any, has granted it.
-                    grants.as_ref().is_none_or(|grants| grants.contains_key(address))
-                } else {
-                    candidate.is_held_by_live_peer(&self.silent_peers)
-                }
-            },
-            Instant::now(),
-        );
+        let has_live_owner = |address: &IpAddr, old_lease: Option<&LeaseName>| {
+            let key: LeaseKey = old_lease.cloned();
+            let Some(candidate) = self.candidates.get(&key) else {
+                return false;
+            };
+            if candidate.owns() {
+                // This host answers for the address only once the address registry, if any, has granted it.
+                grants.as_ref().is_none_or(|grants| grants.contains_key(address))
+            } else {
+                candidate.is_held_by_live_peer(&self.silent_peers)
+            }
+        };
+
+        let is_any_resumed = self.postponed_moves.resume(has_live_owner, Instant::now());
 
         if is_any_resumed {
             self.apply_config(config);
@@ -240,15 +249,16 @@ impl Candidates {
     }
 
     /// The Leases for which this host must campaign: those that have VIPs or DHCP clients, all shards, and those that
-    /// the address registry needs. The registry remembers whether any of them is needed only for a handover.
+    /// the address registry needs. As a side effect, the registry notes whether it must watch for a peer's handover.
     fn wanted_leases(&mut self, config: &Config) -> BTreeSet<LeaseKey> {
         let mut wanted: BTreeSet<LeaseKey> = self.lease_vips.by_lease.keys().cloned().collect();
-        if self.candidacy.always {
+        let needs_main_even_without_vips = self.candidacy.always;
+        if needs_main_even_without_vips {
             wanted.insert(MAIN_LEASE);
         }
         wanted.extend(config.network.dhcp.values().map(|client| client.lease.clone()));
 
-        let is_sharded = self.first_shard.is_some();
+        let is_sharded = self.advertised_shard_count.is_some();
         if is_sharded {
             wanted.extend(self.shards.iter().map(|lease| self.key(lease)));
         }
@@ -264,7 +274,8 @@ impl Candidates {
         }
 
         // Leave the shards' Leases alone if another load balancer in the cluster uses them.
-        if TakenLeases::of(config).services {
+        let are_shards_taken = TakenLeases::of(config).services;
+        if are_shards_taken {
             for lease in &self.shards {
                 wanted.remove(&self.key(lease));
             }
@@ -272,7 +283,8 @@ impl Candidates {
         wanted
     }
 
-    /// Starts a candidate for each Lease that `config` newly needs, and stops those that are no longer needed.
+    /// Starts a candidate for each Lease that `config` newly needs, and stops those that are no longer needed. The main
+    /// Lease has the key `None`.
     fn sync_candidates(&mut self, config: &Config) {
         let wanted = self.wanted_leases(config);
         self.stop_unwanted(&wanted);
@@ -284,9 +296,10 @@ impl Candidates {
                 continue;
             }
 
-            let shards = self.assignment.rebalancer.as_ref().map(Rebalancer::leases);
-            let mut store =
-                self.candidacy.by.clone().for_lease(lease.as_ref(), &self.shared_watch, shards);
+            // Derive this Lease's election settings from those of the main Lease.
+            let main_store = self.candidacy.by.clone();
+            let shards = self.assignment.rebalancer.as_ref().map(Rebalancer::shards);
+            let mut store = main_store.for_lease(lease.as_ref(), &self.shared_watch, shards);
             // A Service's own Lease names the Service, so that Kubernetes deletes the two together.
             if let ElectionStore::Lease { settings, .. } = &mut store
                 && let Some(lease) = &lease
@@ -305,15 +318,16 @@ impl Candidates {
     fn stop_unwanted(&mut self, wanted: &BTreeSet<LeaseKey>) {
         let unwanted = self.candidates.extract_if(.., |lease, _| !wanted.contains(lease));
         for (lease, candidate) in unwanted {
-            candidate.retire();
+            candidate.withdraw_all_vips();
 
+            // The main Lease has the key `None`.
             let is_main_or_shard = lease.is_none_or(|lease| self.shards.contains(&lease));
             if is_main_or_shard {
                 tokio::spawn(candidate.stop());
             } else {
                 // A released Lease would go to any Go kube-vip or older agent that still sees the Service, and that
                 // agent would answer for the address at once.
-                candidate.abandon();
+                candidate.stop_without_release();
             }
         }
     }
@@ -326,7 +340,8 @@ impl Candidates {
         lease: Option<&LeaseName>,
     ) -> Candidate {
         let guard = self.shard_count_guard(&store);
-        let writer = self.new_writer(lease, guard.is_some());
+        let needs_shard_check = guard.is_some();
+        let writer = self.new_ownership_writer(lease, needs_shard_check);
         let carrier = Carrier::new(self.link_down_policy);
         let is_eligible = self.is_eligible && has_local_interface(config, lease);
         let heartbeat = self.heartbeat.clone();
@@ -334,7 +349,7 @@ impl Candidates {
 
         let candidate =
             Candidate::start(store, writer, guard, carrier, is_eligible, heartbeat, group);
-        candidate.set_reserve(self.is_reserve);
+        candidate.set_defers_to_others(self.defers_to_others);
 
         // For the Lease of a single Service or pool, defer to other nodes until `assign_leases` has placed it.
         let is_dedicated = lease.is_some_and(|lease| !self.shards.contains(lease));
@@ -344,17 +359,21 @@ impl Candidates {
         candidate
     }
 
-    /// Creates the writer that passes the ownership of `lease` to the kernel and the address registry. If `is_guarded`,
-    /// the VIPs stay disabled after each acquisition until the number of shards has been checked.
-    fn new_writer(&self, lease: Option<&LeaseName>, is_guarded: bool) -> Writer {
+    /// Creates the writer that passes the ownership of `lease` to the kernel and the address registry. If
+    /// `needs_shard_check`, the VIPs stay disabled after each acquisition until the number of shards has been checked.
+    fn new_ownership_writer(
+        &self,
+        lease: Option<&LeaseName>,
+        needs_shard_check: bool,
+    ) -> OwnershipWriter {
         let fence = self.fence.clone();
         let registry = self.registry.as_ref().map(|registry| registry.handle(lease));
 
-        // Only the main Lease lists the addresses that have passed conflict detection, and the agents.
+        // Only the main Lease carries two lists: the VIPs that have passed conflict detection, and the group's agents.
         let is_main = lease.is_none();
-        let verified = is_main.then(|| self.verified.clone());
+        let verified_vips = is_main.then(|| self.verified.clone());
         let group = if is_main { self.agent_group().cloned() } else { None };
-        Writer::new(fence, is_guarded, registry, verified, group)
+        OwnershipWriter::new(fence, needs_shard_check, registry, verified_vips, group)
     }
 
     /// The connection to the other agents, which lets elections work without the API server.
@@ -380,7 +399,7 @@ impl Candidates {
     /// of Leases (`svc_leases`). `None` unless the Lease in `store` is one of these shards.
     fn shard_count_guard(&self, store: &ElectionStore) -> Option<ShardGuard> {
         let ElectionStore::Lease { settings, .. } = store else { return None };
-        let leases = self.assignment.rebalancer.as_ref()?.leases();
+        let leases = self.assignment.rebalancer.as_ref()?.shards();
         if !leases.names().any(|lease| lease == settings.lease) {
             return None;
         }
@@ -389,7 +408,7 @@ impl Candidates {
         let checker = ShardChecker::new(leases.clone(), settings.server.clone(), timeout);
 
         // Any shard but the first may be held only while the first one advertises this host's number of shards.
-        let required_count = match &self.first_shard {
+        let required_count = match &self.advertised_shard_count {
             Some(first_shard) if settings.lease != leases.first => {
                 Some(RequiredCount { number: leases.number, first_shard: first_shard.clone() })
             }
@@ -398,17 +417,19 @@ impl Candidates {
         Some(ShardGuard { checker, required_count })
     }
 
-    /// Decides for each Service Lease whether this host takes, waits for or leaves it, and tells its candidate.
+    /// Decides for each Service Lease whether this host takes, waits for or leaves it (its participation), and tells
+    /// its candidate.
     fn assign_leases(&mut self) {
+        // No Lease is left to a peer that is silent or has lost the API server.
         let unfit = self.unfit_peers();
         if let Some(rebalancer) = &mut self.assignment.rebalancer {
             rebalancer.unfit_peers = unfit;
         }
 
         let store = &self.candidacy.by;
-        let participations = self.assignment.participations(store, |lease| {
-            self.candidates.get(&store.key(lease.clone()))?.holder()
-        });
+        let current_holder =
+            |lease: &LeaseName| self.candidates.get(&store.key(lease.clone()))?.holder();
+        let participations = self.assignment.participations(store, current_holder);
         self.set_participations(participations);
     }
 
@@ -431,8 +452,8 @@ impl Candidates {
 
     /// A warning if the holder of the first shard uses another number of shards (`svc_leases`) than this node.
     fn shard_count_warning(&self) -> Option<String> {
-        let number = self.assignment.rebalancer.as_ref()?.leases().number;
-        let first_shard = self.first_shard.as_ref()?.borrow();
+        let number = self.assignment.rebalancer.as_ref()?.shards().number;
+        let first_shard = self.advertised_shard_count.as_ref()?.borrow();
         let ShardCount { holder, number: other } = first_shard.as_ref()?;
         if *other == number {
             return None;

@@ -23,17 +23,17 @@ const MAX_MACS: usize = 64;
 
 /// How to reach and authenticate an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Card {
+pub(super) struct ContactInfo {
     pub(super) key: String,
     pub(super) port: u16,
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// Cards by node name.
-pub(super) type Cards = BTreeMap<String, Card>;
+/// Contacts by node name.
+pub(super) type Contacts = BTreeMap<String, ContactInfo>;
 
 pub(super) struct Agent {
-    pub(super) card: Card,
+    pub(super) contact: ContactInfo,
     pub(super) is_expected: bool,
     /// Its addresses on the Leases' links.
     pub(super) macs: BTreeSet<Mac>,
@@ -83,29 +83,37 @@ pub(super) struct Directory {
     has_services: bool,
     pub(super) agents: BTreeMap<String, Agent>,
     /// The API server has shown this agent's key, so the others know it.
-    pub(super) is_published: bool,
+    pub(super) is_own_key_published: bool,
     /// A node whose agent sends no claims.
-    pub(super) strict_node: Option<String>,
+    pub(super) node_without_key: Option<String>,
 }
 
 impl Directory {
     pub(super) fn new(node: String, own_key: String, has_services: bool) -> Self {
         let agents = BTreeMap::new();
-        Self { node, own_key, has_services, agents, is_published: false, strict_node: None }
+        Self {
+            node,
+            own_key,
+            has_services,
+            agents,
+            is_own_key_published: false,
+            node_without_key: None,
+        }
     }
 
-    /// Adds or updates the agent on `node` from its `card`, which has its public key, port and addresses. `is_expected`
-    /// means that it should be running.
+    /// Adds or updates the agent on `node` from its `contact`, which has its public key, port and addresses.
+    /// `is_expected` means that it should be running.
     ///
-    /// This node's own card is not stored; it only shows that its key has been published.
-    pub(super) fn insert(&mut self, node: &str, card: Card, is_expected: bool) {
+    /// This node's own contact info is not stored; it only shows that its key has been published.
+    pub(super) fn insert(&mut self, node: &str, contact: ContactInfo, is_expected: bool) {
         if node == self.node {
-            self.is_published |= card.key == self.own_key;
+            self.is_own_key_published |= contact.key == self.own_key;
             return;
         }
-        let Some(key) = parse_key(&card.key) else { return };
+        let Some(key) = parse_key(&contact.key) else { return };
 
-        let mut agent = Agent { card, is_expected, macs: BTreeSet::new(), key, last_message: None };
+        let mut agent =
+            Agent { contact, is_expected, macs: BTreeSet::new(), key, last_message: None };
         if let Some(previous) = self.agents.remove(node) {
             agent.macs = previous.macs;
             // Sequence numbers are comparable only under the same key.
@@ -122,15 +130,17 @@ impl Directory {
 
     /// Updates the known agents from the annotations of the Nodes.
     ///
-    /// A stopping agent removes its annotation, but stays known, since it may start again during an API outage. So does
-    /// the agent of a deleted Node while it holds a Lease (`is_holder`), since its host is usually switched off next.
+    /// Two kinds of agent stay known without an annotation. One that has stopped and removed its annotation may start
+    /// again during an API outage. One whose Node was deleted stays while it holds a Lease (`is_holder`), since its
+    /// host is usually switched off next.
     pub(super) fn read_nodes(&mut self, nodes: &Nodes, is_holder: impl Fn(&str) -> bool) {
-        self.strict_node = None;
+        // `read_node` sets this again if an agent still publishes no key.
+        self.node_without_key = None;
 
         // Only agents that serve Services are listed on Nodes. The others list themselves on the main Lease.
         if self.has_services {
             self.agents.retain(|name, _| nodes.contains_key(name) || is_holder(name));
-            // `read_node` marks those that should be running again.
+            // Reset the flag. `read_node` then sets it for each agent that should be running.
             for agent in self.agents.values_mut() {
                 agent.is_expected = false;
             }
@@ -145,6 +155,7 @@ impl Directory {
     /// Does nothing without a valid annotation.
     fn read_node(&mut self, name: &str, node: &Node) {
         let Some(text) = node.peers.get(self.annotation_name()) else { return };
+        // The field `claims` has the public key that verifies the agent's claims to Leases.
         let Ok(PeerAnnotation { claims: public_key, port, .. }) = serde_json::from_str(text) else {
             return;
         };
@@ -152,30 +163,32 @@ impl Directory {
         if let Some(key) = public_key {
             // Agents without Services publish their key on the main Lease instead.
             if self.has_services {
-                let card = Card { key, port, addresses: node.addresses.clone() };
-                self.insert(name, card, node.ready);
+                let contact = ContactInfo { key, port, addresses: node.addresses.clone() };
+                let should_be_running = node.ready;
+                self.insert(name, contact, should_be_running);
             }
         } else if name != self.node {
-            // An agent without a key sends no claims, and takes any Lease that has expired. That does not matter if its
-            // Node is not ready, because it has then lost the API server too.
+            // An agent without a key sends no claims, and takes any Lease that has expired. Record it, because the
+            // others then cannot keep a Lease without the API server. That does not matter if its Node is not ready,
+            // because it has then lost the API server too.
             self.agents.remove(name);
-            if node.ready && self.strict_node.is_none() {
-                self.strict_node = Some(name.to_owned());
+            if node.ready && self.node_without_key.is_none() {
+                self.node_without_key = Some(name.to_owned());
             }
         }
     }
 
-    /// Updates the agents from the `cards` on the main Lease, on which each agent publishes its key and addresses.
-    pub(super) fn read_cards(&mut self, cards: &Cards) {
-        // A recreated Lease has no cards yet, which does not mean that the agents are gone.
-        if !cards.is_empty() {
-            self.agents.retain(|node, _| cards.contains_key(node));
+    /// Updates the agents from the `contacts` on the main Lease, on which each agent publishes its key and addresses.
+    pub(super) fn read_contacts(&mut self, contacts: &Contacts) {
+        // A recreated Lease has no contacts yet, which does not mean that the agents are gone.
+        if !contacts.is_empty() {
+            self.agents.retain(|node, _| contacts.contains_key(node));
         }
 
         // Every listed agent should be running.
         let is_expected = true;
-        for (node, card) in cards {
-            self.insert(node, card.clone(), is_expected);
+        for (node, contact) in contacts {
+            self.insert(node, contact.clone(), is_expected);
         }
     }
 
@@ -190,8 +203,8 @@ impl Directory {
 
     /// Why the agents could not keep their VIPs while the API server is down; `None` if they can.
     fn obstacle(&self) -> Option<String> {
-        // Every other agent must take part in the exchange of claims.
-        if let Some(node) = &self.strict_node {
+        // The agents coordinate through signed messages, so every one of them must have published a key.
+        if let Some(node) = &self.node_without_key {
             let name = self.annotation_name();
             return Some(format!(
                 "the agent on {node} is an older release or has vip_strictlease; if none runs there, remove the \
@@ -199,7 +212,7 @@ impl Directory {
             ));
         }
 
-        if self.is_published {
+        if self.is_own_key_published {
             return None;
         }
 
@@ -261,7 +274,7 @@ mod tests {
         let mut directory = Directory::new("n1".into(), String::new(), false);
         directory.insert(
             "n2",
-            Card { key: signer.public_key(), port: 1, addresses: Vec::new() },
+            ContactInfo { key: signer.public_key(), port: 1, addresses: Vec::new() },
             true,
         );
 
@@ -276,8 +289,8 @@ mod tests {
     fn only_fresh_messages_of_listed_agents_are_accepted() {
         let [mut listed, mut stranger] = [1, 2].map(|seed| Signer::new(&[seed; 32]).unwrap());
         let mut directory = Directory::new("n1".into(), String::new(), false);
-        let card = Card { key: listed.public_key(), port: 1, addresses: Vec::new() };
-        directory.read_cards(&[("n2".to_owned(), card)].into());
+        let contact = ContactInfo { key: listed.public_key(), port: 1, addresses: Vec::new() };
+        directory.read_contacts(&[("n2".to_owned(), contact)].into());
         let message =
             Message::new(true, vec![(LeaseId(1), Claim { kind: ClaimKind::Held, epoch: 1 })]);
         let [first, second, mut forged] =

@@ -68,8 +68,8 @@ impl Check {
     /// Prepares a check of who answers for a Lease's addresses (`all`). An owner's periodic check probes one address
     /// per link.
     ///
-    /// A check before a takeover adds an even sample of up to [`MAX_ADDRESSES`], because an owner whose agent has
-    /// frozen answers only for the addresses that the Lease had at that time.
+    /// A check before a takeover also probes up to [`MAX_ADDRESSES`] that are spread over the whole list. One address
+    /// is not enough there: a host whose agent has frozen does not answer for addresses that were added since.
     fn new(now: Duration, lease: LeaseId, all: &Addresses, is_periodic: bool) -> Self {
         let mut addresses = lowest_per_link(all);
         if !is_periodic {
@@ -142,6 +142,9 @@ impl LinkChecker {
 
     /// Advances the checks of who answers for a Lease's addresses: sends the probes that are due on `links`, and
     /// returns the outcomes of the checks that have finished. Without any check, it closes the socket after a while.
+    ///
+    /// A check stops probing after an answer that `is_from_node`. An address that `is_vip` is never asked as a
+    /// neighbour.
     pub(super) async fn poll(
         &mut self,
         links: &[Link],
@@ -159,8 +162,10 @@ impl LinkChecker {
         let outcomes = finished.map(|check| check.outcome).collect();
 
         // Unanswered probes prove nothing unless this host receives at all, which a neighbour's answer would show.
+        // Decide this first, because running the rounds changes `due` and `round`.
         let needs_neighbour_answer = self.checks.iter().any(|check| {
-            let is_link_silent = self.last_frame_at < check.outcome.started;
+            let started_at = check.outcome.started;
+            let is_link_silent = self.last_frame_at < started_at;
             check.due <= now && check.round < NEIGHBOUR_ROUNDS && is_link_silent
         });
 
@@ -230,8 +235,13 @@ impl LinkChecker {
     /// Sends ARP or neighbour discovery requests to up to [`NEIGHBOURS_PER_ROUND`] neighbours, whose answers would
     /// prove that this host receives on the link.
     ///
-    /// Returns whether a gateway or another resolved neighbour is known.
-    async fn ask_neighbours(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) -> bool {
+    /// Returns whether any neighbour is known that is not excluded: a gateway, or a resolved one that is not
+    /// link-local.
+    async fn ask_neighbours(
+        &mut self,
+        links: &[Link],
+        is_excluded: impl Fn(&IpAddr) -> bool,
+    ) -> bool {
         let Some(socket) = &self.socket else { return false };
 
         // Collect the gateways and the kernel's other neighbours on these links.
@@ -240,7 +250,7 @@ impl LinkChecker {
         let others = neighbours::list().await.unwrap_or_default();
         known.extend(others.into_iter().filter(|other| !self.gateways.contains(&other.address)));
         known.retain(|neighbour| {
-            find_link(links, neighbour.interface).is_some() && !is_vip(&neighbour.address)
+            find_link(links, neighbour.interface).is_some() && !is_excluded(&neighbour.address)
         });
 
         // Gateways come first, then the last neighbour heard, then resolved ones at random. `false` sorts first.
@@ -255,14 +265,15 @@ impl LinkChecker {
 
         for neighbour in known.iter().take(NEIGHBOURS_PER_ROUND) {
             let Some(link) = find_link(links, neighbour.interface) else { continue };
-            let source = source_address(link, neighbour.address, &is_vip);
+            let source = source_address(link, neighbour.address, &is_excluded);
             let _ = socket.send(link.index, &frames::request(link.mac, source, neighbour.address));
         }
 
         known.iter().any(|neighbour| {
-            // A link-local address does not count, because it may belong to another node of the cluster.
-            let is_third_host = neighbour.is_resolved && !is_ipv6_link_local(neighbour.address);
-            self.gateways.contains(&neighbour.address) || is_third_host
+            // The caller excludes the cluster's nodes by address, but does not know their link-local addresses.
+            let is_outside_cluster =
+                neighbour.is_resolved && !is_ipv6_link_local(neighbour.address);
+            self.gateways.contains(&neighbour.address) || is_outside_cluster
         })
     }
 

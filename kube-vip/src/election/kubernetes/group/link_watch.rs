@@ -1,7 +1,7 @@
-//! Finds the ports that have failed with their carrier up, on nodes that still live on another link. No I/O.
+//! Finds the links that have failed with their carrier up, on nodes that still live on another link. No I/O.
 //!
-//! A peer that is silent on one link only shows that one of the two ports has failed. It is this host's if no other
-//! peer and no neighbour is heard there.
+//! A peer that is silent on one link only shows that one of the two connections to it has failed. It is this host's if
+//! no other peer and no neighbour is heard there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,19 +33,19 @@ pub(super) type Probes = BTreeMap<u32, Liveness>;
 pub(super) struct LinkWatch {
     peers: BTreeMap<String, Peer>,
     /// The links on which all peers are lost.
-    searches: BTreeMap<u32, Search>,
+    neighbour_searches: BTreeMap<u32, Search>,
     dead_links: DeadLinks,
 }
 
 #[derive(Default)]
 struct Peer {
     last_message: Duration,
-    ports: BTreeMap<u32, Port>,
+    links: BTreeMap<u32, PeerLink>,
 }
 
 /// A peer's connection to one link.
 #[derive(Default)]
-struct Port {
+struct PeerLink {
     /// The heartbeats that have since come by other links only, and when the last one was counted.
     missed_heartbeats: u32,
     last_counted_at: Duration,
@@ -65,7 +65,7 @@ enum Presence {
 
 /// The state of this host's connection to one link.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum OwnPort {
+enum OwnLink {
     Works,
     Dead,
     Unknown,
@@ -81,8 +81,10 @@ struct Search {
 }
 
 impl LinkWatch {
-    /// Records that a message from the peer `node` has arrived on `link`. It counts as a missed heartbeat on the peer's
-    /// other links, at most once per [`ROUND`].
+    /// Records that a message from the peer `node` has arrived on `link`.
+    ///
+    /// A peer sends each heartbeat on all its links. So the message counts as a missed heartbeat on its other links, at
+    /// most once per [`ROUND`], until it arrives there too.
     pub(super) fn hear_peer(&mut self, now: Duration, node: &str, link: u32) {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(node) {
             return;
@@ -90,16 +92,19 @@ impl LinkWatch {
 
         let peer = self.peers.entry(node.to_owned()).or_default();
         peer.last_message = now;
-        for port in peer.ports.values_mut().filter(|port| port.last_counted_at + ROUND <= now) {
-            port.missed_heartbeats = port.missed_heartbeats.saturating_add(1);
-            port.last_counted_at = now;
+        // Count a miss on every link, and then reset the one on which the message has arrived.
+        for peer_link in
+            peer.links.values_mut().filter(|peer_link| peer_link.last_counted_at + ROUND <= now)
+        {
+            peer_link.missed_heartbeats = peer_link.missed_heartbeats.saturating_add(1);
+            peer_link.last_counted_at = now;
         }
-        peer.ports.insert(link, Port { last_counted_at: now, ..Port::default() });
+        peer.links.insert(link, PeerLink { last_counted_at: now, ..PeerLink::default() });
     }
 
-    /// Records that some other host was heard on `link`, which shows that this host's own port there works.
+    /// Records that some other host was heard on `link`, which shows that this host's own connection to it works.
     pub(super) fn hear_neighbour(&mut self, link: u32) {
-        if let Some(search) = self.searches.get_mut(&link) {
+        if let Some(search) = self.neighbour_searches.get_mut(&link) {
             search.is_answered = true;
             search.unanswered_requests = 0;
         }
@@ -107,7 +112,7 @@ impl LinkWatch {
 
     /// The links whose neighbours must be asked now. Each result goes to [`Self::record_search`].
     pub(super) fn due_searches(&self, now: Duration) -> Vec<u32> {
-        self.searches
+        self.neighbour_searches
             .iter()
             .filter(|(_, search)| search.due <= now)
             .map(|(link, _)| *link)
@@ -117,26 +122,27 @@ impl LinkWatch {
     /// Records that the neighbours on `link` were asked to answer, and schedules the next request. It counts as
     /// unanswered until one is heard. `has_neighbours` says whether any was known.
     pub(super) fn record_search(&mut self, now: Duration, link: u32, has_neighbours: bool) {
-        let Some(search) = self.searches.get_mut(&link) else { return };
+        let Some(search) = self.neighbour_searches.get_mut(&link) else { return };
         search.has_neighbours |= has_neighbours;
         search.unanswered_requests = search.unanswered_requests.saturating_add(1);
 
-        // The first requests follow each other quickly, so that a dead port is noticed soon.
+        // The first requests follow each other quickly, so that a dead link is noticed soon.
         let is_urgent = !search.is_answered && search.unanswered_requests < MISSED_ROUNDS;
         search.due = now + if is_urgent { RETRY_INTERVAL } else { ROUND };
     }
 
-    /// Estimates for how long this host's failed ports had been dead when that was noticed; zero if there are none. It
-    /// is also zero if the probes of a peer have shown the failure, because they are much faster than missed
-    /// heartbeats.
+    /// Estimates how long it took to notice that this host's dead links had failed; zero if there are none.
+    ///
+    /// Only detection by missed heartbeats takes noticeable time. Probes of a peer are much faster, and count as zero.
     pub(super) fn detection_time(&self) -> Duration {
         if self.dead_links.own.is_empty() {
             return Duration::ZERO;
         }
 
         for peer in self.peers.values() {
-            for (link, port) in &peer.ports {
-                if port.trusts_probes && self.dead_links.own.contains(link) {
+            for (link, peer_link) in &peer.links {
+                // This peer used to answer probes on the dead link, so those have shown the failure.
+                if peer_link.trusts_probes && self.dead_links.own.contains(link) {
                     return Duration::ZERO;
                 }
             }
@@ -145,13 +151,13 @@ impl LinkWatch {
     }
 
     pub(super) fn next_deadline(&self) -> Duration {
-        self.searches.values().map(|search| search.due).min().unwrap_or(Duration::MAX)
+        self.neighbour_searches.values().map(|search| search.due).min().unwrap_or(Duration::MAX)
     }
 
-    /// Finds the network ports, of this host or of its peers, that have failed although their carrier is up. Only the
-    /// interfaces in `links` are considered.
+    /// Finds the links that have failed although their carrier is up, on this host or on its peers. Only the `links`
+    /// with the given interface indexes are considered.
     ///
-    /// `probes` returns a peer's probe results by interface, or `None` if the node has left.
+    /// `probes` returns a peer's probe results by link, or `None` if the node has left.
     pub(super) fn update_dead_links(
         &mut self,
         now: Duration,
@@ -162,71 +168,80 @@ impl LinkWatch {
         // Forget the peers that have left, and collect for each link whether the others are still reachable there.
         self.peers.retain(|node, peer| {
             let Some(probes) = probes(node) else { return false };
+            // A `ROUND` is slightly shorter than the interval of the heartbeats, so allow one more.
             let is_heard = now < peer.last_message + ROUND * (MISSED_ROUNDS + 1);
-            peer.ports.retain(|link, _| links.contains(link));
-            for (link, port) in &mut peer.ports {
-                let presence = port.update_presence(*link, &probes, is_heard);
+            peer.links.retain(|link, _| links.contains(link));
+            for (link, peer_link) in &mut peer.links {
+                let presence = peer_link.update_presence(*link, &probes, is_heard);
                 presence_by_link.entry(*link).or_default().insert(node.clone(), presence);
             }
             true
         });
 
-        self.searches.retain(|link, _| presence_by_link.contains_key(link));
+        // On a link without peers, there is no need to search for other hosts.
+        self.neighbour_searches.retain(|link, _| presence_by_link.contains_key(link));
         let previous = std::mem::take(&mut self.dead_links);
         for (link, peers) in presence_by_link {
-            self.find_dead_ports(link, &peers, &previous);
+            self.find_dead_links(link, &peers, &previous);
         }
         &self.dead_links
     }
 
-    /// Decides whose port has failed if some of the `peers` are no longer heard on `link`, and adds it to `dead_links`:
-    /// this host's own, or those of the lost peers. While that is undecided, the peers of the `previous` result stay.
-    fn find_dead_ports(
+    /// Decides whose connection to `link` has failed if some of the `peers` are no longer heard there, and records that
+    /// in `dead_links`.
+    ///
+    /// Either this host is at fault, or the lost peers are. While that is undecided, only the peers that the `previous`
+    /// result has blamed stay blamed.
+    fn find_dead_links(
         &mut self,
         link: u32,
         peers: &BTreeMap<String, Presence>,
         previous: &DeadLinks,
     ) {
-        let own_port = self.update_search(link, peers);
-        if own_port == OwnPort::Dead {
+        let own_link = self.judge_own_link(link, peers);
+        if own_link == OwnLink::Dead {
             self.dead_links.own.insert(link);
             return;
         }
 
         for (node, presence) in peers {
-            let is_peer_at_fault = own_port == OwnPort::Works || previous.has_peer(node, link);
+            let is_peer_at_fault = own_link == OwnLink::Works || previous.has_peer(node, link);
             if *presence == Presence::Lost && is_peer_at_fault {
                 self.dead_links.peers.entry(node.clone()).or_default().insert(link);
             }
         }
     }
 
-    /// Returns what is known about this host's own port on `link`. If none of the `peers` is heard there, a search for
-    /// other hosts must tell; this starts and ends that search.
-    fn update_search(&mut self, link: u32, peers: &BTreeMap<String, Presence>) -> OwnPort {
+    /// Returns whether this host's own connection to `link` works.
+    ///
+    /// It works if any of the `peers` is heard there. If they are lost, this function starts a search for other hosts
+    /// on the link, and judges by whether those answer.
+    fn judge_own_link(&mut self, link: u32, peers: &BTreeMap<String, Presence>) -> OwnLink {
         let lost_peers = count_peers(peers, Presence::Lost);
         let hears_peer = count_peers(peers, Presence::Present) > 0;
         if hears_peer || lost_peers == 0 {
-            self.searches.remove(&link);
-            return if hears_peer { OwnPort::Works } else { OwnPort::Unknown };
+            self.neighbour_searches.remove(&link);
+            return if hears_peer { OwnLink::Works } else { OwnLink::Unknown };
         }
 
         // Start no new search while some peer is late but not yet lost.
         let has_overdue_peer = count_peers(peers, Presence::Overdue) > 0;
-        if has_overdue_peer && !self.searches.contains_key(&link) {
-            return OwnPort::Unknown;
+        if has_overdue_peer && !self.neighbour_searches.contains_key(&link) {
+            return OwnLink::Unknown;
         }
 
-        let search = self.searches.entry(link).or_default();
+        let search = self.neighbour_searches.entry(link).or_default();
         let has_timed_out = search.unanswered_requests >= MISSED_ROUNDS;
-        // With only one peer and no other host on the link, nothing tells which port has failed, so the peer is blamed.
-        let has_third_host = search.has_neighbours || lost_peers > 1;
-        if has_timed_out && has_third_host {
-            OwnPort::Dead
+        // Silence blames this host only if at least two other hosts should have answered. With one peer and no
+        // neighbour, nothing tells which side has failed. This host's link then counts as working, so the peer is
+        // blamed.
+        let knows_several_hosts = search.has_neighbours || lost_peers > 1;
+        if has_timed_out && knows_several_hosts {
+            OwnLink::Dead
         } else if search.is_answered || has_timed_out {
-            OwnPort::Works
+            OwnLink::Works
         } else {
-            OwnPort::Unknown
+            OwnLink::Unknown
         }
     }
 }
@@ -239,11 +254,12 @@ fn any_other_link_is(probes: &Probes, link: u32, wanted: Liveness) -> bool {
     probes.iter().any(|(other, result)| *other != link && *result == wanted)
 }
 
-impl Port {
+impl PeerLink {
     /// Decides whether the peer is still reachable on `link`, from its probes and missed heartbeats. `is_heard` says
     /// whether it has recently sent a message on any link.
     ///
-    /// `Lost` means that it lives, but not on this link. `Absent` means that the whole host may be down.
+    /// `Overdue` means that it is late on this link, and `Lost` that it lives, but not on this link. `Absent` means
+    /// that the whole host may be down.
     fn update_presence(&mut self, link: u32, probes: &Probes, is_heard: bool) -> Presence {
         let probe_here = probes.get(&link).copied().unwrap_or_default();
         let is_up_elsewhere = any_other_link_is(probes, link, Liveness::Up);
@@ -258,19 +274,20 @@ impl Port {
         let may_host_be_down = is_down_elsewhere || !is_heard;
         if may_host_be_down && !is_up_elsewhere {
             // A returning host answers on its links at different times, so until it has answered here again, a failed
-            // probe does not show a dead port.
+            // probe does not show a dead link.
             self.trusts_probes = false;
             return Presence::Absent;
         }
 
-        // Probes that fail only here show a dead port. That is stored as missed heartbeats, because the probes end when
-        // the peer releases its Leases.
+        // Probes that fail only here show a dead link. The probes stop when the peer releases its Leases, so set the
+        // count of missed heartbeats to its limit, which keeps the verdict.
         if probe_here == Liveness::Down && self.trusts_probes && is_up_elsewhere {
             self.missed_heartbeats = MISSED_ROUNDS;
         }
 
         // One miss is normal: a heartbeat may have arrived on another link first.
         let has_missed_heartbeats = self.missed_heartbeats > 1;
+        // The result `Up` has returned above, so any known result is a failure.
         let is_probe_unanswered = probe_here != Liveness::Unknown;
         if self.missed_heartbeats >= MISSED_ROUNDS {
             Presence::Lost

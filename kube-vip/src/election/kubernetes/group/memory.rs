@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
-use super::directory::{Card, Directory};
+use super::directory::{ContactInfo, Directory};
 use super::{Shared, now};
 use crate::linux::{StateFile, beat, run_dir};
 
@@ -31,7 +31,7 @@ pub(super) struct SavedState {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct SavedAgent {
-    card: Card,
+    card: ContactInfo,
     is_expected: bool,
     /// The interfaces on which it was heard.
     links: Vec<u32>,
@@ -43,10 +43,12 @@ impl SavedState {
         if self.is_published && self.outage.is_none() { ROUND } else { 2 * BEAT }
     }
 
-    /// Loads the state that the previous agent has saved into a new `directory` and `group`: the other agents, any API
-    /// outage, and each Lease's epoch. This lets an agent restart while the API server is down.
+    /// Loads the state that the previous agent has saved, which lets an agent restart while the API server is down.
+    ///
+    /// `directory`, the list of known agents, gets each one's key and addresses (`card`), and whether it should be
+    /// running (`is_expected`). `group` gets the links on which each was heard, any API outage, and each Lease's epoch.
     pub(super) fn restore(self, directory: &mut Directory, group: &mut Group) {
-        directory.is_published = self.is_published;
+        directory.is_own_key_published = self.is_published;
         for (node, agent) in &self.agents {
             directory.insert(node, agent.card.clone(), agent.is_expected);
         }
@@ -61,13 +63,13 @@ impl SavedState {
         }
     }
 
-    /// Collects the state that the next agent needs to rejoin the group without the API server. `seed` is the private
-    /// key.
-    fn capture(seed: &str, directory: &Directory, group: &Group) -> Self {
+    /// Collects the state that the next agent needs to rejoin the group without the API server. `directory` is the list
+    /// of known agents, each with whether it should be running (`is_expected`).
+    fn capture(private_key: &str, directory: &Directory, group: &Group) -> Self {
         let mut agents = BTreeMap::new();
         for (node, agent) in &directory.agents {
             let saved = SavedAgent {
-                card: agent.card.clone(),
+                card: agent.contact.clone(),
                 is_expected: agent.is_expected,
                 links: group.links_of(node),
             };
@@ -79,19 +81,20 @@ impl SavedState {
             leases.insert(lease, (epoch, owns));
         }
 
+        let outage_start = group.api_failed();
         Self {
-            seed: seed.to_owned(),
-            is_published: directory.is_published,
+            seed: private_key.to_owned(),
+            is_published: directory.is_own_key_published,
             agents,
             leases,
-            outage: group.api_failed(),
+            outage: outage_start,
         }
     }
 }
 
 /// Periodically writes the state of the agents' group, with the private key `seed`, to `file` if it has changed. When
 /// `stop` resolves, it does so once more and returns. Only the first failure is logged.
-pub(super) async fn save(
+pub(super) async fn save_periodically(
     shared: Arc<Shared>,
     file: StateFile,
     seed: String,

@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use self::directory::{Card, Cards, Directory};
+use self::directory::{ContactInfo, Contacts, Directory};
 use self::link_watch::LinkWatch;
 use self::memory::SavedState;
 use self::runner::Runner;
@@ -97,9 +97,9 @@ struct Shared {
     config: watch::Sender<Config>,
     /// The interfaces on which addresses are answered.
     interfaces: watch::Sender<BTreeSet<u32>>,
-    /// The cards on the main Lease, once it exists.
-    cards: watch::Sender<Option<Cards>>,
-    dropped_claims: mpsc::Sender<(IpAddr, Mac)>,
+    /// The contacts on the main Lease, once it exists.
+    contacts: watch::Sender<Option<Contacts>>,
+    intercepted_answers: mpsc::Sender<(IpAddr, Mac)>,
     costs: watch::Sender<MoveCosts>,
     dead_links: watch::Receiver<DeadLinks>,
     detection_time: watch::Sender<Duration>,
@@ -180,7 +180,8 @@ impl GroupTasks {
     /// Starts the tasks through which this agent exchanges signed claims with the other agents, so that Leases keep an
     /// owner while the API server is down.
     ///
-    /// It continues with the key and the members that this host's previous agent has saved, if any.
+    /// It continues with the key and the members that this host's previous agent has saved, if any. `main` has the
+    /// settings of the main Lease.
     pub(crate) fn start(
         config: &Config,
         main: &Settings,
@@ -193,19 +194,21 @@ impl GroupTasks {
         let (seed, saved) = load_or_generate(&file)?;
 
         let signer = Signer::new(&seed).context("failed to derive a key")?;
+        // These keys authenticate the mesh of connections over which flows are replicated.
         let mesh_keys = Keys::from_seed(&seed).context("failed to derive the replication key")?;
         let claim_socket = open_claim_socket()
             .context("failed to open a packet socket; add the capability NET_RAW")?;
 
         let key = signer.public_key();
-        let (dropped_claim_sender, dropped_claims) = mpsc::channel(QUEUED_FRAMES);
+        // The eBPF programs intercept ARP and neighbour discovery answers for VIPs, and report them through this queue.
+        let (answer_sender, intercepted_answers) = mpsc::channel(QUEUED_FRAMES);
         let shared = Arc::new(Shared::new(
             config,
             main,
             has_services,
             key.clone(),
             saved,
-            dropped_claim_sender,
+            answer_sender,
             connections.dead_links.subscribe(),
         ));
         shared.read_nodes(nodes.as_ref());
@@ -213,10 +216,10 @@ impl GroupTasks {
         let mut tasks = JoinSet::new();
         // Without Services, an agent may have no permission for Nodes, so it publishes its key on the main Lease.
         if !has_services {
-            let card = Card { key, port, addresses: Vec::new() };
+            let contact = ContactInfo { key, port, addresses: Vec::new() };
             let server = main.server.clone();
             let lease = main.lease.clone();
-            tasks.spawn(roster::maintain(Arc::clone(&shared), server, lease, card));
+            tasks.spawn(roster::keep_listed(Arc::clone(&shared), server, lease, contact));
         }
 
         let runner = Runner {
@@ -227,13 +230,14 @@ impl GroupTasks {
             link_watch: LinkWatch::default(),
             probed_nodes: BTreeMap::new(),
             claim_socket,
-            dropped_claims,
+            intercepted_answers,
         };
         tasks.spawn(runner.run());
 
         let (stop_saver, stopped) = oneshot::channel();
         let seed = wire::format_key(&seed);
-        let saver = tokio::spawn(memory::save(Arc::clone(&shared), file, seed, stopped));
+        let saver =
+            tokio::spawn(memory::save_periodically(Arc::clone(&shared), file, seed, stopped));
         Ok(Self { handle: AgentGroup { shared }, mesh_keys, stop_saver, saver, _tasks: tasks })
     }
 
@@ -306,8 +310,8 @@ impl AgentGroup {
         self.shared.costs.send_replace(costs.clone());
     }
 
-    /// The Leases with VIPs whose owner may be silent for a while before it is replaced, each with that delay and, if
-    /// this host knows it, what a move would break.
+    /// Lists the Leases that have VIPs and a failover delay, which is how long a silent owner is tolerated. Each entry
+    /// also says what a move would break, if this host knows that.
     pub(crate) fn delayed_leases(&self) -> Vec<DelayedLease> {
         let vips = self.shared.config.borrow().vips.clone();
         let keys: BTreeSet<_> = vips.records().map(|vip| vip.lease().cloned()).collect();
@@ -326,28 +330,29 @@ impl AgentGroup {
     }
 
     /// Whether another agent has the API server and would take the main Lease at once; `None` if agents are not heard.
-    pub(super) fn has_better_owner(&self) -> Option<bool> {
+    pub(super) fn has_better_peer(&self) -> Option<bool> {
         let lease = LeaseId::of(&self.shared.main_lease);
         self.shared.group.with(|group| group.has_better_owner(now(), lease))
     }
 
-    /// Updates the known agents from the annotations of the main Lease. Does nothing for agents that serve Services,
-    /// which are listed on their Nodes instead.
+    /// Updates the known agents from their contact info (key, port and addresses) in the annotations of the main Lease.
+    ///
+    /// Does nothing if this agent serves Services, because it then finds the others on their Nodes.
     pub(super) fn observe(&self, annotations: &BTreeMap<String, String>) {
         if self.shared.has_services {
             return;
         }
 
-        let cards = roster::cards(annotations);
+        let contacts = roster::contacts(annotations);
         let mut directory = self.shared.directory();
-        directory.read_cards(&cards);
+        directory.read_contacts(&contacts);
         self.shared.group.with(|group| directory.apply_to(group));
-        self.shared.cards.send_replace(Some(cards));
+        self.shared.contacts.send_replace(Some(contacts));
     }
 
     /// Passes on another host's claim to an address, which the eBPF programs have reported.
     pub(crate) fn report_claim(&self, address: IpAddr, mac: Mac) {
-        let _ = self.shared.dropped_claims.try_send((address, mac));
+        let _ = self.shared.intercepted_answers.try_send((address, mac));
     }
 
     /// Whether a MAC address is that of an agent.
@@ -377,7 +382,7 @@ impl AgentGroup {
         self.shared.group.with(|group| directory.agents.keys().any(|node| group.hears(now(), node)))
     }
 
-    pub(super) fn misses(&self, node: &str) -> bool {
+    pub(super) fn is_silent(&self, node: &str) -> bool {
         self.shared.group.with(|group| group.misses(now(), node))
     }
 
@@ -404,7 +409,7 @@ impl AgentGroup {
     }
 
     /// Lets this host take the main Lease at once if no other agent has a healthy API server either.
-    pub(super) fn announce_reserves(&self) {
+    pub(super) fn announce_waiting(&self) {
         let lease = LeaseId::of(&self.shared.main_lease);
         self.shared.group.with(|group| group.announce_reserves(lease));
     }
@@ -440,7 +445,7 @@ impl Shared {
         has_services: bool,
         key: String,
         saved: SavedState,
-        dropped_claims: mpsc::Sender<(IpAddr, Mac)>,
+        intercepted_answers: mpsc::Sender<(IpAddr, Mac)>,
         dead_links: watch::Receiver<DeadLinks>,
     ) -> Self {
         let node = main.name.clone();
@@ -457,8 +462,8 @@ impl Shared {
             group: SharedGroup::new(group),
             config: watch::Sender::new(config.clone()),
             interfaces: watch::Sender::default(),
-            cards: watch::Sender::default(),
-            dropped_claims,
+            contacts: watch::Sender::default(),
+            intercepted_answers,
             costs: watch::Sender::default(),
             detection_time: watch::Sender::default(),
             dead_links,

@@ -14,7 +14,7 @@ use kube_vip_kubernetes::nodes::Nodes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use super::directory::{Card, Rejection};
+use super::directory::{ContactInfo, Rejection};
 use super::link_check::{Addresses, Answer, FrameSender, LinkChecker, Outcome};
 use super::link_watch::LinkWatch;
 use super::wire::{ETHERTYPE, Signer};
@@ -50,8 +50,8 @@ pub(super) struct Runner {
     /// The probed nodes, and when the group last asked for each.
     pub(super) probed_nodes: BTreeMap<String, Duration>,
     pub(super) claim_socket: AsyncPacketSocket,
-    /// Claims that the eBPF programs have dropped before a packet socket could see them.
-    pub(super) dropped_claims: mpsc::Receiver<(IpAddr, Mac)>,
+    /// ARP and neighbour discovery answers that the eBPF programs have dropped before a packet socket could see them.
+    pub(super) intercepted_answers: mpsc::Receiver<(IpAddr, Mac)>,
 }
 
 /// A socket for each IP version that this host has.
@@ -88,23 +88,24 @@ impl Runner {
     pub(super) async fn run(mut self) {
         let senders = UdpSenders::open();
         let mut checker = LinkChecker::default();
+        // A review updates which nodes are probed and which links are dead. The first one is due at once.
         let mut next_review = Duration::ZERO;
-        let mut is_review_postponed = true;
+        let mut is_review_pending = true;
 
         loop {
             let mut deadline = self.next_deadline(&checker);
-            if is_review_postponed {
+            if is_review_pending {
                 deadline = deadline.min(next_review);
             }
             self.handle_next_event(&mut checker, deadline).await;
 
             let now = now();
             self.poll_election(&mut checker, &senders, now).await;
-            self.search_links(&mut checker).await;
+            self.probe_silent_links(&mut checker).await;
 
-            // Any event may change which nodes are probed and which links are dead. That review is rate limited.
-            is_review_postponed = now < next_review;
-            if !is_review_postponed {
+            // Any event may call for a review, but reviews are rate limited.
+            is_review_pending = now < next_review;
+            if !is_review_pending {
                 next_review = self.review_peers();
             }
         }
@@ -118,20 +119,21 @@ impl Runner {
         let nodes_changed = OptionFuture::from(self.nodes.as_mut().map(watch::Receiver::changed));
 
         tokio::select! {
+            // Another agent's message arrives as an Ethernet frame, or by UDP and so without a known link.
             Ok((interface, length)) = self.claim_socket.receive(&mut frame) => {
-                self.receive_frame(interface, &frame[..length]).await;
+                self.receive_agent_frame(interface, &frame[..length]).await;
             }
             Some(datagram) = self.connections.datagrams.receive() => {
                 self.receive_message(&datagram, None).await;
             }
             Some((interface, length)) = checker.receive(&mut answer) => {
-                self.handle_link_frame(checker, interface, &answer[..length]);
+                self.handle_neighbour_frame(checker, interface, &answer[..length]);
             }
-            // The eBPF programs report the answers that they drop before a socket can see them.
-            Some((address, mac)) = self.dropped_claims.recv() => {
+            // The eBPF programs report the answers that they drop before a socket can see them, but not the interface.
+            Some((address, mac)) = self.intercepted_answers.recv() => {
                 checker.record_answer(address, mac, None);
             }
-            Ok(()) = self.connections.liveness.changed() => self.read_liveness(),
+            Ok(()) = self.connections.liveness.changed() => self.forward_probe_results(),
             Some(Ok(())) = nodes_changed => self.shared.read_nodes(self.nodes.as_ref()),
             () = self.shared.group.rescheduled() => {}
             () = sleep(deadline.saturating_sub(now())) => {}
@@ -197,7 +199,7 @@ impl Runner {
         let mut frame = [0; FRAME_LEN];
         for _ in 0..BACKLOG {
             let Ok((interface, length)) = self.claim_socket.try_receive(&mut frame) else { break };
-            self.receive_frame(interface, &frame[..length]).await;
+            self.receive_agent_frame(interface, &frame[..length]).await;
         }
 
         for datagram in self.connections.datagrams.take_backlog() {
@@ -213,16 +215,17 @@ impl Runner {
         let mut answer = [0; ANSWER_LEN];
         for _ in 0..BACKLOG {
             let Some((interface, length)) = checker.try_receive(&mut answer) else { break };
-            self.handle_link_frame(checker, interface, &answer[..length]);
+            self.handle_neighbour_frame(checker, interface, &answer[..length]);
         }
-        while let Ok((address, mac)) = self.dropped_claims.try_recv() {
+        while let Ok((address, mac)) = self.intercepted_answers.try_recv() {
+            // The eBPF programs do not report the interface.
             checker.record_answer(address, mac, None);
         }
     }
 
     /// Passes an ARP or neighbour discovery frame to the running checks, if it has arrived on an interface with VIPs. A
     /// frame from another host also shows the election that this host receives on that link.
-    fn handle_link_frame(&mut self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
+    fn handle_neighbour_frame(&mut self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
         if !self.shared.interfaces.borrow().contains(&interface) {
             return;
         }
@@ -237,7 +240,7 @@ impl Runner {
         });
     }
 
-    async fn receive_frame(&mut self, interface: u32, frame: &[u8]) {
+    async fn receive_agent_frame(&mut self, interface: u32, frame: &[u8]) {
         if let Some((source, payload)) = frames::split(frame) {
             self.receive_message(payload, Some((interface, source))).await;
         }
@@ -280,8 +283,8 @@ impl Runner {
 
         let mut recipients = Vec::new();
         for agent in directory.agents.values() {
-            if let Some(address) = primary_address(&agent.card, &config) {
-                recipients.push(SocketAddr::new(address, agent.card.port));
+            if let Some(address) = primary_address(&agent.contact, &config) {
+                recipients.push(SocketAddr::new(address, agent.contact.port));
             }
         }
         let links = self.vip_links();
@@ -334,16 +337,17 @@ impl Runner {
         }
     }
 
-    /// Tells the election who has answered for a Lease's addresses in a finished check. If both a live agent and
-    /// another node have, the latter counts. If nobody has but a probe could not be sent, the result is unknown.
+    /// Tells the election who has answered for a Lease's addresses in a finished check. If nobody has answered but a
+    /// probe could not be sent, the result is unknown.
     fn report_outcome(&self, config: &Config, outcome: &Outcome, now: Duration) {
-        // `Responder::Node` is greater than `Responder::Agent`.
+        // `max` prefers `Node` to `Agent`: a node whose messages do not arrive is the greater risk of a second owner.
         let answers = outcome.answers.iter();
         let mut responder = answers.filter_map(|answer| self.responder(config, answer, now)).max();
         if responder.is_none() && !outcome.unprobed.is_empty() {
             responder = Some(Responder::Unknown);
         }
 
+        // Report the result, with the check's start time so that it cannot replace a newer one.
         self.shared.group.with(|group| group.checked(outcome.lease, outcome.started, responder));
     }
 
@@ -407,8 +411,10 @@ impl Runner {
         by_lease
     }
 
-    /// Whether the sender of `answer` may be a node of the cluster. It is if it has a peer's MAC address, and it may be
-    /// unless the MAC addresses of all nodes are known.
+    /// Whether the sender of `answer` may be a node of the cluster.
+    ///
+    /// A sender with a peer's MAC address is one. Any other sender can be ruled out only if the MAC addresses of all
+    /// nodes are known.
     fn may_be_node(&self, config: &Config, answer: &Answer) -> bool {
         // Look for the sender among the peers on the interface where the answer has arrived.
         let hops = self.connections.hops.borrow();
@@ -428,8 +434,9 @@ impl Runner {
             }
         }
 
-        // The sender may still be a node if no peer is known on this link, or if some nodes run no agent.
+        // An empty list of peers shows that this is the only node only if the agent watches the Nodes.
         let is_only_node = self.nodes.is_some() && config.remote_peers.is_empty();
+        // The sender cannot be ruled out if no peer is known on this link, or if some nodes run no agent.
         let knows_peers = has_peer_on_link || is_only_node;
         let knows_all_nodes = knows_peers && config.features.agentless_nodes.is_empty();
         if !knows_all_nodes {
@@ -461,9 +468,9 @@ impl Runner {
 }
 
 /// An agent's address in a family that this host has, preferring IPv4 as the peer probes do.
-fn primary_address(card: &Card, config: &Config) -> Option<IpAddr> {
+fn primary_address(contact: &ContactInfo, config: &Config) -> Option<IpAddr> {
     let own_addresses = &config.local_peer.addresses;
-    let usable = card.addresses.iter().copied().filter(|address| {
+    let usable = contact.addresses.iter().copied().filter(|address| {
         let has_family = own_addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
         has_family && !config.vips.contains(address)
     });

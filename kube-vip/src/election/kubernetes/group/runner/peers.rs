@@ -8,7 +8,7 @@ use kube_vip_base::cadence::rounds;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::super::directory::Card;
+use super::super::directory::ContactInfo;
 use super::super::link_check::LinkChecker;
 use super::super::link_watch::Probes;
 use super::super::now;
@@ -32,7 +32,7 @@ impl Runner {
         let addresses = self.probed_addresses(now);
         if self.connections.heartbeats.borrow().for_election != addresses {
             self.connections.heartbeats.send_modify(|wanted| wanted.for_election = addresses);
-            self.read_liveness();
+            self.forward_probe_results();
         }
     }
 
@@ -47,11 +47,11 @@ impl Runner {
         let mut addresses = BTreeSet::new();
         for (node, requested_at) in &self.probed_nodes {
             let Some(agent) = directory.agents.get(node) else { continue };
-            let by_link = self.addresses_by_link(node, &agent.card, &config);
+            let by_link = self.addresses_by_link(node, &agent.contact, &config);
             // The caller has just set the time of each node that is still requested to `now`.
             let is_still_requested = *requested_at == now;
             if is_still_requested || by_link.len() > 1 {
-                addresses.extend(primary_address(&agent.card, &config));
+                addresses.extend(primary_address(&agent.contact, &config));
                 addresses.extend(by_link.into_values());
             }
         }
@@ -59,14 +59,14 @@ impl Runner {
     }
 
     /// Passes the probe result for each agent's primary address to the group.
-    pub(super) fn read_liveness(&self) {
+    pub(super) fn forward_probe_results(&self) {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
         let results = self.connections.liveness.borrow();
 
         self.shared.group.with(|group| {
             for (node, agent) in &directory.agents {
-                let address = primary_address(&agent.card, &config);
+                let address = primary_address(&agent.contact, &config);
                 let liveness = address.and_then(|address| results.get(&address));
                 group.set_liveness(node, liveness.copied().unwrap_or_default());
             }
@@ -79,7 +79,7 @@ impl Runner {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
         let Some(agent) = directory.agents.get(node) else { return };
-        let primary = primary_address(&agent.card, &config);
+        let primary = primary_address(&agent.contact, &config);
 
         // A UDP message is taken to have come over the link that leads to the agent's primary address.
         let link = match (link, primary) {
@@ -88,8 +88,8 @@ impl Runner {
         };
 
         // The failure detector knows hosts by address, so credit the agent's address on that link.
-        let address_on_link =
-            link.and_then(|link| self.addresses_by_link(node, &agent.card, &config).remove(&link));
+        let address_on_link = link
+            .and_then(|link| self.addresses_by_link(node, &agent.contact, &config).remove(&link));
         if let Some(sender) = address_on_link.or(primary) {
             self.connections.messages.send_modify(|times| {
                 times.insert(sender, Instant::now());
@@ -102,8 +102,8 @@ impl Runner {
     }
 
     /// On each link where no peer is heard any more, asks other neighbours to answer. That tells whether this host's
-    /// own port has failed, or those of the peers.
-    pub(super) async fn search_links(&mut self, checker: &mut LinkChecker) {
+    /// own connection to the link has failed, or those of the peers.
+    pub(super) async fn probe_silent_links(&mut self, checker: &mut LinkChecker) {
         for index in self.link_watch.due_searches(now()) {
             // Count the answers to the previous request first.
             self.read_answers(checker);
@@ -113,32 +113,34 @@ impl Runner {
             let mut links = self.vip_links();
             links.retain(|link| link.index == index);
 
+            // The peers are known to be silent here, and they own any VIP that this host does not. Ask other hosts.
             let is_excluded = |ip: &IpAddr| config.vips.contains(ip) || peers.contains(ip);
+            // `Some` says whether any neighbour is known, and `None` that the search could not run.
             let result = checker.search(&links, is_excluded).await;
 
             let has_neighbours = result == Some(true);
             self.link_watch.record_search(now(), index, has_neighbours);
-            // A search that could not run proves nothing, so count it as answered.
+            // A search that could not run must not blame this host's link, so treat it as if a neighbour had answered.
             if result.is_none() {
                 self.link_watch.hear_neighbour(index);
             }
         }
     }
 
-    /// Decides which network ports, of this host or of its peers, have failed with their carrier up. Logs and publishes
-    /// the result if it has changed.
+    /// Decides which links, of this host or of its peers, have failed although their carrier is up. Logs the result and
+    /// sends it to the rest of the agent if it has changed.
     pub(super) fn update_dead_links(&mut self) {
         // The link watch is moved out for a moment, because the closure below borrows `self`.
         let mut link_watch = std::mem::take(&mut self.link_watch);
         let links = self.shared.interfaces.borrow().clone();
-        let directory = self.shared.directory();
+        let known_agents = self.shared.directory();
         let config = self.shared.config.borrow();
 
         let dead_links = link_watch.update_dead_links(now(), &links, |node| {
-            let agent = directory.agents.get(node)?;
-            Some(self.probe_results(node, &agent.card, &config))
+            let agent = known_agents.agents.get(node)?;
+            Some(self.probe_results(node, &agent.contact, &config))
         });
-        drop(directory);
+        drop(known_agents);
         drop(config);
 
         if *dead_links != *self.connections.dead_links.borrow() {
@@ -151,8 +153,8 @@ impl Runner {
     }
 
     /// The probe results of the agent on `node`, by the interface through which each of its addresses is reached.
-    fn probe_results(&self, node: &str, card: &Card, config: &Config) -> Probes {
-        let addresses = self.addresses_by_link(node, card, config);
+    fn probe_results(&self, node: &str, contact: &ContactInfo, config: &Config) -> Probes {
+        let addresses = self.addresses_by_link(node, contact, config);
         let results = self.connections.liveness.borrow();
 
         let mut probes = Probes::new();
@@ -173,15 +175,21 @@ impl Runner {
         }
     }
 
-    /// One address of the agent on `node` for each local interface that leads to it. Apart from that of its primary
-    /// address, only interfaces that carry VIPs are included.
-    fn addresses_by_link(&self, node: &str, card: &Card, config: &Config) -> BTreeMap<u32, IpAddr> {
-        let primary = primary_address(card, config);
+    /// One address of the agent on `node` for each local interface that leads to it. An interface is included if it
+    /// carries VIPs, or if it leads to the agent's primary address.
+    fn addresses_by_link(
+        &self,
+        node: &str,
+        contact: &ContactInfo,
+        config: &Config,
+    ) -> BTreeMap<u32, IpAddr> {
+        let primary = primary_address(contact, config);
         let additional = config.link_addresses.get(node).into_iter().flatten();
 
         let mut addresses = BTreeMap::new();
-        for address in primary.iter().chain(&card.addresses).chain(additional) {
+        for address in primary.iter().chain(&contact.addresses).chain(additional) {
             let Some(link) = self.link_to(address) else { continue };
+            // A VIP can move, so it does not identify this node.
             if config.vips.contains(address) {
                 continue;
             }
