@@ -58,8 +58,9 @@ impl LoadBalancer {
 
     /// The backends of a Service port that can serve traffic: the ready and the terminating ones.
     ///
-    /// Those are all backends of each IP family in which some backend has a weight above 0. The test is per family,
-    /// because a terminating backend has weight 0 while others are ready, although it still serves its connections.
+    /// A terminating backend has weight 0 while others are ready, but still serves its connections. So all backends of
+    /// an IP family count if any of them has a weight above 0. The families are judged separately, because a backend
+    /// serves only its own.
     pub fn serving_endpoints(&self) -> impl Iterator<Item = &Backend> {
         let with_weight = || self.backends.iter().filter(|backend| backend.weight > 0);
         let serves_ipv4 = with_weight().any(|backend| backend.address.is_ipv4());

@@ -141,7 +141,8 @@ impl Config {
             && let Some(service) = self.services.get_mut(name)
         {
             let condition = ServiceCondition::new("NotOnThisNode", reason);
-            Arc::make_mut(service).troubles.push(condition);
+            let conditions = &mut Arc::make_mut(service).troubles;
+            conditions.push(condition);
         } else {
             self.notices.push(format!("skipping a VIP: {reason}"));
         }
@@ -174,8 +175,8 @@ impl Config {
     }
 }
 
-/// The VIPs that a host may skip if it cannot serve them: those of Services, each with its Service's name, and those
-/// from a DNS name or a ConfigMap.
+/// The VIPs that a host may skip if it cannot serve them, each with the name of its Service. Those from a DNS name or a
+/// ConfigMap have no Service.
 fn removable_vips<'a>(
     services: &'a ServicesByName,
     vips: &Vips,
@@ -186,7 +187,8 @@ fn removable_vips<'a>(
     }
 
     for (address, vip) in vips.iter() {
-        if vip.named {
+        let is_from_dns_or_config_map = vip.named;
+        if is_from_dns_or_config_map {
             removable.push((None, *address));
         }
     }

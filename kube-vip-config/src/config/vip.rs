@@ -245,7 +245,7 @@ impl Vips {
             return;
         }
 
-        self.release_record(&address);
+        self.release_settings(&address);
         let shared = share_record(Arc::make_mut(&mut self.records), vip);
         self.all.insert(address, shared);
     }
@@ -259,13 +259,13 @@ impl Vips {
     }
 
     pub fn remove(&mut self, address: &IpAddr) {
-        self.release_record(address);
+        self.release_settings(address);
         self.all.remove(address);
     }
 
-    /// Decrements the use count of an address's settings, which VIPs with equal settings share, and forgets them when
-    /// no VIP uses them any more.
-    fn release_record(&mut self, address: &IpAddr) {
+    /// Notes that `address` no longer uses its settings. VIPs with equal settings share one copy, which `records` holds
+    /// with a use count. The copy is dropped when that count reaches zero.
+    fn release_settings(&mut self, address: &IpAddr) {
         let Some(vip) = self.all.get(address) else { return };
         let use_counts = Arc::make_mut(&mut self.records);
         let Entry::Occupied(mut use_count) = use_counts.entry(Arc::clone(vip)) else { return };

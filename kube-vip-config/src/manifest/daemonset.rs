@@ -24,7 +24,8 @@ pub fn daemonset(
 
     let mut spec = pod_spec(settings, options)?;
     if options.bpf {
-        // Avoids eviction under node pressure. Static Pods are critical by default.
+        // Keeps a node that is short of memory from evicting an address's owner. A Pod without eBPF keeps the default
+        // priority.
         spec["priorityClassName"] = json!("system-node-critical");
     }
     if control_plane_only {

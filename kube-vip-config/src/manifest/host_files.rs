@@ -101,7 +101,8 @@ fn add_mount(path: &str, volumes: &mut Vec<Value>, mounts: &mut Vec<Value>) {
         // A directory replaces the mounts of single files in it. Those would keep showing the old file when a
         // certificate is renewed by renaming a new one over it.
         mounts.retain(|mount| !mount_point(mount).starts_with(path));
-        make_mask_writable(volumes, mounts);
+        // The container runtime must create the mount point inside the empty volume.
+        make_pki_volume_writable(volumes, mounts);
     }
 
     // With a type, the kubelet waits for a missing file. Otherwise the runtime would create a directory there.
@@ -131,7 +132,7 @@ fn is_mounted(path: &Path, mounts: &[Value]) -> bool {
 ///
 /// The read-only volume also makes the kubelet create a missing `PKI` on the host. A Pod that mounts a file from there
 /// does not need that, because it does not start until the file exists.
-fn make_mask_writable(volumes: &mut [Value], mounts: &mut [Value]) {
+fn make_pki_volume_writable(volumes: &mut [Value], mounts: &mut [Value]) {
     if let Some(volume) = volumes.iter_mut().find(|volume| volume["name"] == PKI_MASK_VOLUME) {
         *volume = json!({ "name": PKI_MASK_VOLUME, "emptyDir": {} });
     }

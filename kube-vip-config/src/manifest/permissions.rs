@@ -39,7 +39,7 @@ struct Requirements {
     discovers_peers: bool,
     labels_node: bool,
     /// The agent looks for the Pods of other load balancers at every start.
-    looks_for_pods: bool,
+    looks_for_other_balancers: bool,
     /// The agent reads its drain state and BGP peers from its Node.
     announces_routes: bool,
     /// Services have Leases of their own, in their namespaces.
@@ -57,16 +57,18 @@ impl Requirements {
             || is_on("lb_enable")
             || is_on("vip_wireguard")
             || is_raft(settings);
-        // Agents that may be replacing those of Go kube-vip do not look for other load balancers' Pods at every start.
-        let looks_for_pods = settings.takeover() != Takeover::Implied;
+        // Agents list Pods at every start to find other load balancers, unless they may be replacing those of Go
+        // kube-vip (`Implied`). They may then have only its permissions.
+        let looks_for_other_balancers = settings.takeover() != Takeover::Implied;
         let has_per_service_leases =
             is_on("svc_enable") && PER_SERVICE_LEASE_SETTINGS.into_iter().any(is_on);
 
         Self {
             serves_services: is_use_unknown || is_on("svc_enable"),
             discovers_peers: is_use_unknown || discovers_peers,
+            // For an unknown use, `discovers_peers` already grants all that this needs.
             announces_routes: is_on("bgp_enable") || is_on("vip_routingtable"),
-            looks_for_pods: is_use_unknown || looks_for_pods,
+            looks_for_other_balancers: is_use_unknown || looks_for_other_balancers,
             labels_node: is_use_unknown || is_on("enable_node_labeling"),
             has_per_service_leases: is_use_unknown || has_per_service_leases,
         }
@@ -130,11 +132,13 @@ fn cluster_rules(
     if needs.serves_services {
         rules.push(rule(CORE_API, &["namespaces"], &["list", "watch"]));
         rules.push(rule(&["networking.k8s.io"], &["servicecidrs"], &["list", "watch"]));
-        if needs.looks_for_pods && permission_set == PermissionSet::Usual {
+        // The narrow set leaves out what agents can do without, such as listing all Pods.
+        if needs.looks_for_other_balancers && permission_set == PermissionSet::Usual {
             rules.push(rule(CORE_API, &["pods"], &["list"]));
         }
     }
 
+    // With neither setting on, the agent's use is unknown, so the role must allow both.
     let may_serve_control_plane = settings.is_on("cp_enable") || !settings.is_on("svc_enable");
     if settings.is_on("vip_wireguard") && may_serve_control_plane {
         // The EndpointSlice `kubernetes` lists the API servers.

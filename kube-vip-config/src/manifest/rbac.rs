@@ -75,11 +75,13 @@ pub(super) fn account_with_roles(
 fn with_implied_features(settings: &Settings, requested: &[Feature]) -> Vec<Feature> {
     let reads_secret = super::is_raft(settings) && !settings.text("vip_secretname").is_empty();
     let reads_metallb = settings.is_on("metallb_enable");
+    let allocates_service_addresses = settings.allocates();
 
     let mut features = requested.to_vec();
     for (feature, is_implied) in [
-        (Feature::Pools, settings.allocates()),
+        (Feature::Pools, allocates_service_addresses),
         (Feature::Raft, reads_secret),
+        // Events report the fields of MetalLB's objects that kube-vip cannot honour.
         (Feature::Events, reads_metallb),
         // This feature allows watching Pods, which is needed for MetalLB's Pods too.
         (Feature::Egress, reads_metallb),

@@ -65,7 +65,8 @@ impl Settings {
         }
     }
 
-    /// Adds a warning if `vip_ddns` or `vip_subnet` is set but has no effect.
+    /// Adds a warning if `vip_ddns` or `vip_subnet` is set but has no effect. Each begins with the place where the user
+    /// has set the value.
     fn warn_about_addresses(&self, warnings: &mut Vec<String>) {
         let mut addresses =
             words::list(self.text("address")).chain(words::list(self.text("vip_address")));
@@ -77,15 +78,15 @@ impl Settings {
             ));
         }
 
-        // Only the VLAN links of Services use a shorter prefix.
+        // A prefix other than /32 or /128 applies only to the VLAN links of Services, so it has no effect without them.
         let subnet = self.value("vip_subnet");
-        if !self.is_on("svc_enable") && words::list(&subnet.text).any(is_network_prefix) {
+        if !self.is_on("svc_enable") && words::list(&subnet.text).any(is_subnet_prefix_length) {
             warnings.push(format!("{}: VIPs are always assigned as /32 or /128", subnet.place()));
         }
     }
 
-    /// An error for each setting that the user has enabled, but that is not supported. Its message names the
-    /// replacement.
+    /// Returns an error for each unsupported setting that the user has enabled. Such a setting has been replaced by
+    /// something else, which the message names.
     pub fn unfinished(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for value in self.values() {
@@ -100,7 +101,7 @@ impl Settings {
 }
 
 /// Whether the word is a prefix length other than that of a single address.
-fn is_network_prefix(word: &str) -> bool {
+fn is_subnet_prefix_length(word: &str) -> bool {
     let length = word.trim_start_matches('/').parse::<u8>();
     length.is_ok_and(|length| length != 32 && length != 128)
 }

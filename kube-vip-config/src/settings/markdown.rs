@@ -80,12 +80,14 @@ fn table_row(setting: &Setting) -> String {
 
 /// A setting's help text as Markdown, with its history in Go kube-vip, and the reason if it is unsupported or ignored.
 fn meaning(setting: &Setting) -> String {
-    let mut text = setting.does.to_owned();
+    let help = setting.does;
+    let mut text = help.to_owned();
     if let Some(history) = setting.history {
         let _ = write!(text, " ({history})");
     }
 
     match setting.state {
+        // `Of` marks a supported option of another setting.
         State::Works | State::Of(_) => text,
         State::Replaced(reason) => format!("{text}. *{reason}*"),
         State::Needless(reason) => format!("{text}. *No effect: {reason}*"),

@@ -54,9 +54,10 @@ pub struct Settings {
 }
 
 /// Gives each setting its validated value: from its environment variable, or else its flag, the file or its default, in
-/// that order. Also collects the warnings and errors.
+/// that order. Also collects the warnings and errors. `flags` and `variables` are pairs of name and value.
 pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Settings {
-    let variables = &split_lose_leadership(variables);
+    // Go kube-vip's manifests put a timeout into the boolean `vip_loseleadership`. Move it to its own variable.
+    let variables = &repair_lose_leadership(variables);
     let mut settings = Settings { values: Vec::new(), notices: Vec::new(), problems: Vec::new() };
 
     for setting in table::all() {
@@ -68,8 +69,9 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
         settings.validate_and_add(Value { setting, text, origin });
     }
 
+    // Some defaults depend on other settings: the DHCP mode, and a named installation's ports and object names.
     settings.derive_dhcp_mode();
-    settings.derive_from_installation();
+    settings.derive_installation_defaults();
 
     settings.notices.extend(obsolete_name_warnings(flags, variables));
     settings.notices.extend(unknown_variable_warnings(variables));
@@ -85,7 +87,7 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
 ///
 /// Those set the boolean `vip_loseleadership` twice, the second time to a timeout in seconds. If that variable has such
 /// a number, it becomes `true`, and the number moves to `vip_loseleadership_timeout_seconds`.
-fn split_lose_leadership(variables: &Words) -> Words {
+fn repair_lose_leadership(variables: &Words) -> Words {
     const SWITCH: &str = "vip_loseleadership";
 
     // The container receives the last value or both. `0` and `1` are booleans, not timeouts.
@@ -245,8 +247,11 @@ fn unknown_variable_warnings(variables: &Words) -> Vec<String> {
     let mut known_names: Vec<&str> = Vec::new();
     for setting in table::all() {
         known_names.extend(setting.variable);
-        known_names.extend_from_slice(setting.also);
+        let aliases = setting.also;
+        known_names.extend_from_slice(aliases);
     }
+
+    // Obsolete settings get a warning of their own. Each was a variable, a flag or a key in the file.
     for obsolete in OLD {
         if obsolete.place == NameKind::Variable {
             known_names.push(obsolete.name);
@@ -323,7 +328,7 @@ impl Settings {
 
     /// If `svc_installation` gives this installation a name, derives the unset ports and object names from it, so that
     /// several installations can share a cluster. An invalid name is recorded as an error.
-    fn derive_from_installation(&mut self) {
+    fn derive_installation_defaults(&mut self) {
         let installation_name = self.value("svc_installation").clone();
         let installation = match Installation::new(&installation_name.text) {
             Ok(installation) => installation,

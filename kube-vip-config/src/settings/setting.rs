@@ -79,7 +79,10 @@ pub struct Group {
     pub settings: &'static [Setting],
 }
 
-/// Defines a setting with an environment variable of the same name.
+/// Defines a supported setting with an environment variable of the same name.
+///
+/// It starts without a flag, aliases (`also`), help text (`does`) or a note on Go kube-vip's versions (`history`). An
+/// empty value counts as unset, and no other variable must be set for it to be read (`gate`).
 pub(super) const fn setting(name: &'static str, kind: Kind, default: &'static str) -> Setting {
     Setting {
         name,

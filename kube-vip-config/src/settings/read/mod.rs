@@ -91,6 +91,7 @@ impl Reader<'_> {
         self.validate_enabled_features(mode, control_plane.as_ref(), services.as_ref());
         self.validate_lease_timers();
 
+        let assigns_bgp_vips = has_bgp && settings.is_on("bgp_attach_ip_to_interface");
         let prometheus_server = self.read_prometheus_server();
         Manager {
             node: self.node_name(),
@@ -100,9 +101,10 @@ impl Reader<'_> {
             table: (mode == Mode::RoutingTable).then(|| self.read_routing_table()),
             wireguard_namespace: (mode == Mode::WireGuard)
                 .then(|| settings.text("cp_namespace").into()),
-            attaches: has_bgp && settings.is_on("bgp_attach_ip_to_interface"),
+            attaches: assigns_bgp_vips,
             global_scope: settings.is_on("vip_interfaceloglobal"),
             interface: self.non_empty_text("vip_interface"),
+            // Whether this host may own VIPs while its interface is down.
             unlinked: self.link_down_policy(),
             dns_mode: self.dns_mode(),
             dhcp: self.dhcp(),
@@ -513,28 +515,34 @@ impl Reader<'_> {
         // WireGuard needs an election per Service, because with `externalTrafficPolicy: Local` a tunnel must be on a
         // node with the Service's Pods.
         let elect_each = settings.is_on("svc_election") || mode == Mode::WireGuard;
-        // As in Go kube-vip, all nodes announce routed addresses, except in table mode with leader election.
-        let elected = !mode.is_routed()
+        // As in Go kube-vip, one elected node announces an address that is not routed. All nodes announce a routed one,
+        // except in table mode with leader election.
+        let has_single_announcer = !mode.is_routed()
             || (mode == Mode::RoutingTable && settings.is_on("vip_leaderelection"));
         // VIPs are spread over several Leases only if all Services share an election.
-        let lease_count = if elected && !elect_each { settings.number("svc_leases") } else { 1 };
+        let lease_count =
+            if has_single_announcer && !elect_each { settings.number("svc_leases") } else { 1 };
         let no_annotations = "";
+        let drops_other_ports = settings.is_on("enable_service_security");
+        let updates_services = !settings.is_on("disable_service_updates");
 
         Services {
             announce: mode.announce(),
-            elected,
+            elected: has_single_announcer,
+            // The Lease that all Services share, and the number of Leases over which their VIPs are spread.
             lease: self.read_lease("svc_leasename", no_annotations),
             leases: lease_count,
             elect_each,
             elect_on_demand: settings.is_on("per_service_election_on_demand"),
             namespace: self.non_empty_text("svc_namespace"),
+            // The default interface, and the networks and interfaces that a Service may request.
             interface: VipInterface::read(settings.text("vip_servicesinterface")),
             networks: self.read_networks("svc_allowed_networks"),
             interfaces: self.non_empty_list("svc_allowed_interfaces"),
-            guards: settings.is_on("enable_service_security"),
+            guards: drops_other_ports,
             announce_only: settings.is_on("svc_announce_only"),
             allow_without_endpoints: settings.is_on("svc_allow_without_endpoints"),
-            writes: !settings.is_on("disable_service_updates"),
+            writes: updates_services,
             class: self.load_balancer_class(),
             dhcp_limit: self.dhcp_limit(),
             upnp: settings.is_on("enable_upnp"),

@@ -19,8 +19,8 @@ const UNICAST: u8 = 1;
 const ROUTE_TYPES: [u8; 5] = [UNICAST, 2, 6, 7, 8];
 
 impl Reader<'_> {
-    /// Reads the local BGP settings and the peers. Records an error if there are no peers, and neither a Secret nor
-    /// node annotations could supply any.
+    /// Reads the local BGP settings and the routers that are this host's peers. Records an error if there are none, and
+    /// neither a Secret nor node annotations could supply any.
     pub(super) fn read_bgp(&mut self) -> Bgp {
         let next_hops = self.read_next_hops();
         let peer_list = self.read_peer_list(next_hops);
@@ -28,7 +28,8 @@ impl Reader<'_> {
         let is_list_empty = peer_list.as_ref().is_some_and(Vec::is_empty);
         let mut routers = peer_list.unwrap_or_default();
 
-        // Go kube-vip manifests may list a peer in both `bgp_peers` and `bgp_peeraddress`.
+        // Go kube-vip manifests may list a router in both `bgp_peers` and `bgp_peeraddress`. Skip the second if its
+        // address and port are the same.
         if let Some(single_router) = self.read_single_router()
             && !routers.iter().any(|router| router.is_at(&single_router))
         {
@@ -48,6 +49,7 @@ impl Reader<'_> {
             speaker: self.read_speaker(),
             router_interface: self.non_empty_text("bgp_routerinterface"),
             routers,
+            // The default next hops for VIPs of the other IP family than the session's (MP-BGP).
             other_family: next_hops,
             annotations,
             secret,
