@@ -382,8 +382,8 @@ fn no_backend(entry: &Section<'_>) -> NoBackend {
 /// Reports a load balancer's errors that depend on several keys, and adds notices about a backend list that is probably
 /// a mistake.
 fn validate(entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions, vips: &[IpAddr]) {
-    if let Some(message) = rules::backend_count(lb) {
-        entry.problem("backends", message);
+    if let Some(too_many_backends) = rules::backend_count(lb) {
+        entry.problem("backends", too_many_backends);
     }
     reject_sctp_port_translation(entry, lb);
     balancer_options::reject_loops(entry, lb, options);
@@ -394,8 +394,8 @@ fn validate(entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions, v
         return;
     }
 
-    // They also assume that the kernel balances, which unlike the TCP proxy cannot connect across IP versions. Only the
-    // notice about an empty list holds for the proxy too.
+    // They also assume that the kernel balances, which unlike the TCP proxy cannot connect across IP versions. The
+    // proxy may also serve addresses in `listen`. Only the notice about an empty list holds for the proxy too.
     let is_kernel_only = !options.is_proxied && options.listen.is_empty();
     if is_kernel_only || lb.backends.is_empty() {
         for notice in rules::backend_notices(lb, vips) {
@@ -412,7 +412,7 @@ struct Binding {
 }
 
 /// Decides which VIPs a load balancer's port is on, from its keys `bindToVip` and `vip`. If they ask for none, the port
-/// is on the host's own addresses, and [`bind_to_host`] decides and updates `options`.
+/// is on the host's own addresses, and [`apply_listen_addresses`] decides and updates `options`.
 fn resolve_binding(
     entry: &Section<'_>,
     defaults: &Defaults<'_>,
@@ -428,17 +428,18 @@ fn resolve_binding(
     }
 
     // If a wildcard address in `listen` includes some VIPs, the port is on those after all.
-    match bind_to_host(defaults.vips, options) {
+    match apply_listen_addresses(defaults.vips, options) {
         Some(covered_vips) => Binding { bind_to_vip: true, vips: Some(covered_vips) },
         None => Binding { bind_to_vip: false, vips: selected_vips },
     }
 }
 
-/// Adjusts the `options` of a load balancer whose port is on the host's own addresses: a TCP proxy gets its default
-/// `listen`, and a specific listening address turns the proxy on.
+/// Completes the `options` of a load balancer that is not bound to a VIP. A TCP proxy gets its default `listen`, and a
+/// specific listening address turns the proxy on.
 ///
-/// Returns the `vips` that a wildcard address in `listen` includes, if there are any. The proxy is not turned on then.
-fn bind_to_host(vips: &[IpAddr], options: &mut BalancerOptions) -> Option<Vec<IpAddr>> {
+/// If a wildcard address in `listen` includes some of the `vips`, returns those instead of turning the proxy on. The
+/// caller binds the port to them, so that the kernel can balance them.
+fn apply_listen_addresses(vips: &[IpAddr], options: &mut BalancerOptions) -> Option<Vec<IpAddr>> {
     // By default, a proxy listens on all addresses.
     if options.is_proxied && options.listen.is_empty() {
         options.listen.push(Ipv6Addr::UNSPECIFIED.into());
@@ -450,6 +451,7 @@ fn bind_to_host(vips: &[IpAddr], options: &mut BalancerOptions) -> Option<Vec<Ip
     }
 
     // The kernel balances a port either on all of the host's addresses or on none, so a specific one needs the proxy.
+    // `listen` is sorted, so a wildcard comes first in its IP family.
     let has_specific_address =
         options.listen.first().is_some_and(|address| !address.is_unspecified());
     if has_specific_address {

@@ -107,10 +107,11 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     let default_timeout = HealthCheck::TCP.timeout.min(period);
     let timeout = section.duration("timeout", timeout_bounds).unwrap_or(default_timeout);
 
-    // The probe is the basic TCP or HTTP check, and the optional test is what the check does beyond that. An HTTP probe
-    // holds its own TLS settings; for other types they go into the options.
+    // A check is stored in two parts. The `probe` is the basic TCP connection or HTTP request. The optional `test` is
+    // anything beyond that, and is one of the further `options`.
     let mut tls = if uses_tls(section, kind) { Some(trust(section)?) } else { None };
     let (probe, test) = match kind {
+        // An HTTP probe holds the TLS settings itself, so none are left for the options.
         "http" | "https" => http(section, tls.take()),
         _ => (Probe::Tcp, non_http_test(section, kind, timeout)),
     };
@@ -123,6 +124,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
         timeout,
         fall: section.number("fall", 1, MAX_THRESHOLD).unwrap_or(HealthCheck::TCP.fall),
         rise: section.number("rise", 1, MAX_THRESHOLD).unwrap_or(HealthCheck::TCP.rise),
+        // The file cannot ask for a connection that is held open between probes.
         held: false,
         options: (options != CheckOptions::default()).then(|| options.into()),
     })
@@ -212,9 +214,11 @@ fn non_http_test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option
     })
 }
 
-/// Parses an HTTP health check into its two parts. The probe has the path, the host, the TLS settings and the first
-/// range of healthy statuses. The test has the method, headers, further statuses and expected body, and is `None` if
-/// none of those is set.
+/// Parses an HTTP health check, which is stored in two parts.
+///
+/// The `Probe` is the basic request that every HTTP check has: path, host, TLS settings and one range of healthy
+/// statuses. The `Test` has the extras that do not fit there: method, headers, further status ranges and the expected
+/// body. It is `None` if none of those is set.
 fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
     let path = request_path(section);
     let host = request_host(section);

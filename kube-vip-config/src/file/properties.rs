@@ -233,12 +233,14 @@ prop_compose! {
     fn http()(
         path in "/[a-z?=&/#-]{0,20}",
         host in prop::option::of("[a-z][a-z.:-]{0,20}"),
-        first in 100..=599u16,
-        more in 0..=100u16,
+        first_status in 100..=599u16,
+        further_statuses in 0..=100u16,
         tls in prop::option::of(prop::option::of("/[a-z/.]{1,20}")),
     ) -> HttpProbe {
+        // The outer option says whether TLS is used. The inner one is the CA file; without it, nothing is verified.
         let tls = tls.map(|file| file.map_or(Trust::Anybody, |file| Trust::CaFile(file.into())));
-        HttpProbe { path, host, status: (first, (first + more).min(599)), tls }
+        let last_status = (first_status + further_statuses).min(599);
+        HttpProbe { path, host, status: (first_status, last_status), tls }
     }
 }
 
@@ -286,7 +288,7 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// A valid configuration. The first list draws the random values, from which the body builds it.
+    /// A valid configuration. Each `NAME in STRATEGY` draws a random value, from which the body builds it.
     fn config()(
         instance in "[a-z0-9-]{1,32}",
         interface in "[a-z][a-z0-9.@-]{0,14}",
@@ -308,7 +310,8 @@ prop_compose! {
         }
         let vip_count = if load_balancers.is_empty() { vip_count.max(1) } else { vip_count };
 
-        // An even port cannot collide with the odd `HEALTH_CHECK_PORT`.
+        // `last_nat_port` only serves as a random port here. An even one cannot collide with the odd
+        // `HEALTH_CHECK_PORT`.
         let metrics_port = last_nat_port - last_nat_port % 2;
 
         Config {
@@ -372,21 +375,20 @@ prop_compose! {
 fn render(config: &Config) -> String {
     let ports = config.nat_ports.map(|range| format!("natPorts: {}-{}\n", range.first, range.last));
     let ports = ports.unwrap_or_default();
+    let Config { instance, interface, gratuitous_arp, single_node, .. } = config;
+    let Config { start_as_leader, log_data_plane, keep_on_exit, .. } = config;
+    let local_peer = render_peer(&config.local_peer);
+    let vips = comma_separated(config.vips.addresses());
+    let interval = config.announce_interval.as_millis();
+
     let mut text = format!(
-        "instance: '{}'\ninterface: '{}'\nlocalPeer: {}\nvip: '{}'\ngratuitousARP: {}\nannounceInterval: {}ms\n\
-         election: file\nsingleNode: {}\nstartAsLeader: {}\nlogDataPlane: {}\nkeepOnExit: {}\n{ports}remotePeers:\n",
-        config.instance,
-        config.interface,
-        render_peer(&config.local_peer),
-        comma_separated(config.vips.addresses()),
-        config.gratuitous_arp,
-        config.announce_interval.as_millis(),
-        config.single_node,
-        config.start_as_leader,
-        config.log_data_plane,
-        config.keep_on_exit,
+        "instance: '{instance}'\ninterface: '{interface}'\nlocalPeer: {local_peer}\nvip: '{vips}'\n\
+         gratuitousARP: {gratuitous_arp}\nannounceInterval: {interval}ms\nelection: file\n\
+         singleNode: {single_node}\nstartAsLeader: {start_as_leader}\nlogDataPlane: {log_data_plane}\n\
+         keepOnExit: {keep_on_exit}\n{ports}remotePeers:\n"
     );
 
+    // The text ends in the open list `remotePeers`, so these keys go to its start.
     if let Some(path) = &config.cgroup_root {
         text.insert_str(0, &format!("cgroupRoot: '{}'\n", path.display()));
     }
@@ -404,6 +406,7 @@ fn render(config: &Config) -> String {
     };
     text.insert_str(0, &format!("localClients: {local_clients}\n"));
 
+    // Complete that list, and append the remaining keys.
     for other in &config.remote_peers {
         writeln!(text, "- {}", render_peer(other)).unwrap();
     }
@@ -438,7 +441,8 @@ fn render_balancer(lb: &LoadBalancer) -> String {
     let affinity = if lb.affinity == Affinity::None { "None" } else { "ClientIP" };
     let nat_source = if lb.nat_source == NatSource::Vip { "vip" } else { "node" };
 
-    let mut text = render_check(lb);
+    // This part begins the list entry with `- `.
+    let mut text = render_policies_and_health_check(lb);
     writeln!(text, "  name: '{}'", lb.name.replace('\'', "''")).unwrap();
     writeln!(text, "  type: {}", lb.protocol.name()).unwrap();
     writeln!(text, "  port: {}", lb.port).unwrap();
@@ -456,8 +460,8 @@ fn render_balancer(lb: &LoadBalancer) -> String {
     text
 }
 
-/// Renders a load balancer's policies and health check, which start its list entry.
-fn render_check(lb: &LoadBalancer) -> String {
+/// Renders the first keys of an entry of `loadBalancers`: the leading `- `, the policies, and the health check.
+fn render_policies_and_health_check(lb: &LoadBalancer) -> String {
     let all_down = if lb.all_down == AllDown::Keep { "keep" } else { "refuse" };
     let no_backend = if lb.no_backend == NoBackend::Refuse { "refuse" } else { "drop" };
     let mut text = format!("- allDown: {all_down}\n  noBackend: {no_backend}\n");

@@ -111,6 +111,9 @@ pub(super) fn read(top: &Section<'_>, vips: &[IpAddr]) -> ParsedGroups {
     {
         top.problem("vrrp", format!("{vip} is in no group; add it to a group's `vip`"));
     }
+
+    // `interfaces` maps each VIP to its interface, but only if that is not the primary one. A group's
+    // `vipInterfaces` may have named the primary one.
     if let Some(primary_interface) = primary_interface {
         parsed.interfaces.retain(|_, name| *name != primary_interface);
     }
@@ -175,12 +178,13 @@ fn group(section: &Section<'_>, all_vips: &[IpAddr]) -> Group {
 
     let group = Group {
         name: section.printable_name("name").unwrap_or(default.name),
+        // This applies to IPv4 only: an IPv6 group always advertises with version 3.
         version: if version == Some(3) { Version::V3 } else { Version::V2 },
         priority: nonzero_byte(section, "priority").unwrap_or(default.priority),
         interval: section.duration("interval", Duration::ZERO..=HOUR).unwrap_or(default.interval),
         password: password(section),
         pseudo_header: section.boolean("pseudoHeader").unwrap_or(default.pseudo_header),
-        // A group that never preempts has no delay.
+        // `None` means that the group never preempts.
         preempt_delay: section.boolean("preempt").unwrap_or(true).then_some(preempt_delay),
         interface: section.text("interface").map(|text| text.value),
         source: section.address("source"),

@@ -70,8 +70,10 @@ fn proxy_only_network_feature(
     sections: Sections<'_, '_>,
     ports: PortRange,
 ) -> Option<&'static str> {
-    // At this stage of the conversion, `needs_proxy` is set only if a `bind` line has the option `v6only`.
+    // So far, only the `bind` option `v6only` can have set `needs_proxy`.
     let is_ipv6_only = balancer.needs_proxy;
+    // Small ranges have already been split into single ports.
+    let is_large_range = !ports.is_single();
 
     let reasons = [
         (servers.iter().any(is_on_loopback), "a server on loopback"),
@@ -79,7 +81,7 @@ fn proxy_only_network_feature(
         (is_ipv6_only, "v6only"),
         (balancer.is_only_on_host_addresses(), "an address that no vrrp_instance holds"),
         (sections.forwards_client_address(), "forwardfor"),
-        (!ports.is_single(), "a large range of ports"),
+        (is_large_range, "a large range of ports"),
     ];
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
@@ -91,8 +93,8 @@ fn add_balancing_keys(map: Map, balancing: &Balancing, settings: &ServerSettings
         .text("sessionAffinity", balancing.has_affinity.then_some("ClientIP"))
         .duration("sessionAffinityTimeout", balancing.affinity_timeout)
         .text("proxyProtocol", settings.proxy_protocol)
-        .true_if("closeFailed", settings.closes_failed)
-        .true_if("closeBackups", settings.closes_backups)
+        .true_if("closeFailed", settings.closes_on_failure)
+        .true_if("closeBackups", settings.closes_backups_on_recovery)
         .true_if("allBackups", balancing.uses_all_backups)
         .duration("slowStart", settings.slow_start.filter(|time| *time >= SECOND))
 }
@@ -100,8 +102,8 @@ fn add_balancing_keys(map: Map, balancing: &Balancing, settings: &ServerSettings
 /// The options that HAProxy has for each server, and kube-vip for the whole load balancer.
 struct ServerSettings {
     proxy_protocol: Option<&'static str>,
-    closes_failed: bool,
-    closes_backups: bool,
+    closes_on_failure: bool,
+    closes_backups_on_recovery: bool,
     slow_start: Option<Duration>,
 }
 
@@ -116,9 +118,11 @@ impl ServerSettings {
             return Err(unsupported(other.line, "`send-proxy` on only some servers"));
         }
 
-        // These options close a server's connections when it fails, and the backups' when a regular server returns.
-        let closes_failed = server_options.iter().any(|server| server.has("on-marked-down"));
-        let closes_backups = server_options.iter().any(|server| server.has("on-marked-up"));
+        // This option closes the connections of a server that fails.
+        let closes_on_failure = server_options.iter().any(|server| server.has("on-marked-down"));
+        // This one closes the connections of the backup servers when a regular server recovers.
+        let closes_backups_on_recovery =
+            server_options.iter().any(|server| server.has("on-marked-up"));
 
         let mut slow_start = None;
         for server in server_options {
@@ -127,7 +131,7 @@ impl ServerSettings {
                 break;
             }
         }
-        Ok(Self { proxy_protocol, closes_failed, closes_backups, slow_start })
+        Ok(Self { proxy_protocol, closes_on_failure, closes_backups_on_recovery, slow_start })
     }
 
     /// The first of these settings that only the TCP proxy supports.
@@ -135,7 +139,7 @@ impl ServerSettings {
         if self.proxy_protocol.is_some() {
             return Some("send-proxy");
         }
-        (self.closes_failed || self.closes_backups).then_some("closing connections")
+        (self.closes_on_failure || self.closes_backups_on_recovery).then_some("closing connections")
     }
 }
 

@@ -102,8 +102,10 @@ pub(super) fn convert<'a>(
     add_balancers(sections, &bindings, draft, port_changes)
 }
 
-/// Adds a load balancer to the draft for each port or large range in a frontend's `bindings`. Records in `port_changes`
-/// the ports on which hosts without the VIP will have no listening socket.
+/// Adds a load balancer to the draft for each entry of a frontend's `bindings`. An entry is one port, or a range that
+/// was too large to be split into single ports.
+///
+/// Records in `port_changes` the ports on which hosts without the VIP will have no listening socket.
 fn add_balancers<'a>(
     sections: Sections<'a, '_>,
     bindings: &BTreeMap<PortRange, Binding>,
@@ -115,7 +117,9 @@ fn add_balancers<'a>(
     let has_other_ports = bindings.len() > 1;
 
     for (range, binding) in bindings {
+        // The backend is converted again for each entry, so it counts each time toward the import's size limit.
         draft.count_toward_limit(frontend_section, sections.backend.statements.len())?;
+        // Read NAME in `frontend NAME`. That marks the word as imported, but does not remove it.
         let name = frontend_section.take_word(1)?;
         let name = if has_other_ports { format!("{name}-{range}") } else { name.to_owned() };
 

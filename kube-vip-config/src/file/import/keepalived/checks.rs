@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::command::{Script, take_account};
+use super::command::{Script, take_user_and_group};
 use super::{Context, take_seconds};
 use crate::file::import::balancer::add_smtp_steps;
 use crate::file::import::draft::Draft;
@@ -105,7 +105,7 @@ fn script_check(
     draft: &mut Draft<'_>,
 ) -> Result<Map> {
     let script = Script::read(script_line, draft)?;
-    let command = script.convert(take_account(checker), context, draft);
+    let command = script.convert(take_user_and_group(checker), context, draft);
     Ok(Map::health_check(checker, "command").text("command", Some(command)))
 }
 
@@ -134,14 +134,16 @@ fn report_other_address(block: &Statement, target: &Statement, address: SocketAd
     Ok(())
 }
 
-/// The port that a health check connects to: the `connect_port` in the block `target`, or else the port of the
-/// `real_server`. Returns `None` if that is unset, or is the port of `address`, to which the backend's traffic goes.
+/// Returns the port of a health check if it differs from the port of `address`, to which the backend's traffic goes.
+///
+/// The check uses the `connect_port` in `check_block`, or else the port of the `real_server`. Traffic can go to a
+/// different one, because some forwarding methods keep the virtual server's port.
 fn separate_check_port(
-    target: &Statement,
+    check_block: &Statement,
     server: &Statement,
     address: SocketAddr,
 ) -> Result<Option<u16>> {
-    let connect_port = target.take_value::<u16>("connect_port")?;
+    let connect_port = check_block.take_value::<u16>("connect_port")?;
     // The server's line is `real_server ADDRESS PORT`.
     let server_port = server.peek(2).parse::<u16>().ok();
     Ok(connect_port.or(server_port).filter(|port| *port != 0 && *port != address.port()))

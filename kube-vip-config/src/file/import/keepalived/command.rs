@@ -74,15 +74,15 @@ impl<'a> Script<'a> {
     }
 
     /// Whether the script mentions HAProxy, other than in the path of its configuration directory.
-    pub(super) fn names_haproxy(&self) -> bool {
+    pub(super) fn mentions_haproxy(&self) -> bool {
         self.code.replace("/etc/haproxy/", "").contains("haproxy")
     }
 
     /// Whether the script will break because kube-vip replaces HAProxy: it names the program, or seems to fetch one of
     /// its statistics or monitoring pages.
-    pub(super) fn needs_haproxy(&self, outcome: &HaproxyOutcome) -> bool {
+    pub(super) fn breaks_without_haproxy(&self, outcome: &HaproxyOutcome) -> bool {
         let HaproxyOutcome::Replaced(changes) = outcome else { return false };
-        self.names_haproxy()
+        self.mentions_haproxy()
             || self.possible_ports().any(|port| changes.status_page_ports.contains(&port))
             || changes.stats_page_paths.iter().any(|path| self.code.contains(path))
     }
@@ -226,7 +226,7 @@ fn wrap_in_shell(text: &str) -> String {
 }
 
 /// The words after a block's `user` directive, `USER [GROUP]`, which it marks as imported. Empty if there is none.
-pub(super) fn take_account(block: &Statement) -> &[String] {
+pub(super) fn take_user_and_group(block: &Statement) -> &[String] {
     let Some(directive) = block.take_child("user") else { return &[] };
     directive.mark_imported();
     &directive.words[1..]

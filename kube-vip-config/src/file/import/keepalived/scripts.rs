@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::command::{Script, take_account};
+use super::command::{Script, take_user_and_group};
 use super::{Context, take_definition, take_seconds, take_switch};
 use crate::file::import::draft::Draft;
 use crate::file::import::haproxy::HaproxyOutcome;
@@ -167,7 +167,7 @@ fn convert_notify(
     let script = Script::read(statement, draft)?;
     statement.mark_imported();
 
-    if script.needs_haproxy(context.haproxy) {
+    if script.breaks_without_haproxy(context.haproxy) {
         let command_line = statement.peek(1);
         if only_controls_haproxy_service(command_line) {
             statement.omit(Level::Different, "omitted, because it controls HAProxy");
@@ -262,8 +262,10 @@ impl<'a> Trackers<'a> {
     }
 
     /// Adds a tracker for an `entry` of keepalived's `track_script` or `track_process`, which names a top-level block
-    /// with `definition_keyword`. The entry is omitted if there is no such block, if it has a weight although
-    /// `uses_weights` is false, or if it checks an HAProxy that kube-vip replaces.
+    /// with `definition_keyword`.
+    ///
+    /// The entry is omitted, with a note that the behaviour differs, if there is no such block, or if it has a weight
+    /// although `uses_weights` is false. A check of an HAProxy that kube-vip replaces is omitted too.
     fn add_check(
         &mut self,
         entry: &Statement,
@@ -280,6 +282,7 @@ impl<'a> Trackers<'a> {
         };
 
         let weight = effective_weight(entry, definition)?;
+        // There is no tracker if the block checks an HAProxy that kube-vip replaces.
         let tracker = match definition_keyword {
             "vrrp_script" => self.convert_script(definition, draft)?,
             _ => self.convert_process(definition)?,
@@ -289,7 +292,8 @@ impl<'a> Trackers<'a> {
             let reason = "omitted, because keepalived too ignores a weighted check in a sync group";
             entry.omit(Level::Different, reason);
         } else if let Some(tracker) = tracker {
-            self.entries.push(tracker.text("name", Some(name)).number("weight", weight));
+            let named_tracker = tracker.text("name", Some(name)).number("weight", weight);
+            self.entries.push(named_tracker);
         } else {
             // The check of a replaced HAProxy counts as always passing, so a positive weight always raises the
             // priority.
@@ -309,13 +313,15 @@ impl<'a> Trackers<'a> {
             definition.take_child("script").ok_or_else(|| definition.error("missing `script`"))?;
         let script = Script::read(statement, draft)?;
         let command_line = statement.peek(1);
-        let account = take_account(definition);
-        self.tracks_haproxy |= script.names_haproxy();
+        let account = take_user_and_group(definition);
+        self.tracks_haproxy |= script.mentions_haproxy();
 
-        if script.needs_haproxy(self.context.haproxy) {
+        if script.breaks_without_haproxy(self.context.haproxy) {
             omit_haproxy_check(definition, command_line);
             return Ok(None);
         }
+        // HAProxy listens on every host. kube-vip listens on a VIP only while it owns that, and has no socket for a
+        // port that the kernel balances.
         if script.looks_for_listener(self.context.haproxy) {
             statement.report_breaking(
                 "it seems to look for HAProxy's listening socket, which a port on a VIP or in the kernel lacks; \
@@ -348,11 +354,14 @@ impl<'a> Trackers<'a> {
         }
 
         statement.mark_imported();
-        // These directives need no counterpart. Looking them up marks them as imported.
+        // These directives need no counterpart. Looking them up marks them as imported. `|` separates alternatives.
         take_switch(definition, "full_command");
         definition.take_child("param_match initial|param_match exact");
 
-        let fall = take_seconds(definition, "delay|terminate_delay")?.map(fall_for_delay);
+        // keepalived tolerates a missing process for a time, and kube-vip for a number of failed checks (`fall`).
+        let delay = take_seconds(definition, "delay|terminate_delay")?;
+        let fall = delay.map(fall_for_delay);
+
         // The words are `process NAME [ARGUMENT…]`, and `quorum` is the number of such processes that must run.
         let process = statement.words[1..].join(" ");
         let count = definition.take_value::<u32>("quorum")?;

@@ -34,6 +34,8 @@ pub(super) fn convert<'a>(
     check_server_count(block, server_count)?;
 
     for (port, vips) in vips_by_port {
+        // The block is converted again for each port, so it counts each time toward the import's size limit. So does
+        // the work for its servers, each of which scans all of the block's statements for its settings.
         draft.count_toward_limit(block, block.cost())?;
         draft.count_lookups_toward_limit(block, server_count, block.children.len())?;
 
