@@ -55,7 +55,7 @@ struct Shared {
 
 #[derive(Default)]
 struct SessionTable {
-    frontends: BTreeMap<TransportAddr, Clients>,
+    frontends: BTreeMap<TransportAddr, FrontendSessions>,
     /// The frontends whose `AFFINITIES` entries may be out of date.
     outdated_frontends: BTreeSet<TransportAddr>,
     /// Local sessions that have yet to be replicated.
@@ -63,7 +63,7 @@ struct SessionTable {
 }
 
 #[derive(Default)]
-struct Clients {
+struct FrontendSessions {
     /// How long a session lasts, in seconds.
     timeout: u32,
     /// `None` while only a previous agent's entries are known.
@@ -116,21 +116,21 @@ impl Sessions {
         self.0.session_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enables session affinity for a frontend, or updates its timeout and the inputs of its Maglev table. If those
-    /// inputs have changed, the frontend's entries in `AFFINITIES` become outdated.
+    /// Enables session affinity for a frontend, or updates its settings. `table_spec` has the inputs of its Maglev
+    /// table. If those have changed, the frontend's entries in the eBPF map `AFFINITIES` are marked as outdated.
     pub(crate) fn configure_frontend(
         &self,
         frontend: TransportAddr,
         timeout: Duration,
         table_spec: &Arc<TableSpec>,
     ) {
-        let mut session_table = self.session_table();
-        let clients = session_table.frontends.entry(frontend).or_default();
-        clients.timeout = timeout.as_secs() as u32;
+        let mut state = self.session_table();
+        let frontend_sessions = state.frontends.entry(frontend).or_default();
+        frontend_sessions.timeout = timeout.as_secs() as u32;
 
-        let previous = clients.table_spec.replace(Arc::clone(table_spec));
+        let previous = frontend_sessions.table_spec.replace(Arc::clone(table_spec));
         if previous.is_none_or(|previous| previous != *table_spec) {
-            session_table.outdated_frontends.insert(frontend);
+            state.outdated_frontends.insert(frontend);
         }
     }
 
@@ -195,9 +195,11 @@ impl Sessions {
         let _ = self.0.flow_maps.set(flow_maps);
     }
 
-    /// Learns each client's latest backend from the eBPF flow maps, and expires old sessions.
+    /// Updates the affinity sessions: scans the eBPF flow maps for each client's latest backend, and expires old
+    /// sessions. Does nothing until the flow maps have been set.
     pub fn look(&self) -> Result<(), SysError> {
-        let Some(flow_maps) = self.0.flow_maps.get() else { return Ok(()) };
+        let Self(shared) = self;
+        let Some(flow_maps) = shared.flow_maps.get() else { return Ok(()) };
         let ports = self.ports();
 
         self.scan_flows(flow_maps, &ports, FlowKind::Local)?;
@@ -218,14 +220,17 @@ impl Sessions {
         let mut sessions = read_sessions(flow_maps, ports, kind)?;
         self.session_table().remove_superseded(&mut sessions);
 
-        // Only local sessions are sent to peers, because NAT flows are replicated themselves.
-        let is_local = kind == FlowKind::Local;
-        self.note(sessions, is_local);
+        // `note` stores the sessions. If their backends are on this host, it also queues them for the peers. The peers
+        // need no sessions from NAT flows, because they get those flows themselves.
+        let has_local_backends = kind == FlowKind::Local;
+        self.note(sessions, has_local_backends);
         Ok(())
     }
 
-    /// Records the affinity sessions of half-open UDP flows. A UDP flow counts as half-open until its client sends
-    /// another datagram. A client that takes a new port for each request, as DNS resolvers do, has no other flows.
+    /// Records the affinity sessions of half-open UDP flows, whose client has sent only one datagram.
+    ///
+    /// Some clients, such as DNS resolvers, take a new port for each request. All their flows stay half-open, so their
+    /// sessions would otherwise never be recorded.
     fn scan_half_open_udp(
         &self,
         flow_maps: &Records,
@@ -247,23 +252,29 @@ impl Sessions {
 
         // The source of a single datagram may be forged, so only a limited number of new clients is admitted.
         self.session_table().limit_half_open_sessions(&mut sessions, clock::seconds());
-        let is_local = true;
-        self.note(sessions, is_local);
+
+        // Store the sessions. Half-open flows lead to backends on this host.
+        let has_local_backends = true;
+        self.note(sessions, has_local_backends);
         Ok(())
     }
 
-    /// Looks up the flow with this `key`, and records its backend as the client's affinity session. Returns false if no
-    /// frontend uses session affinity, or if the flow does not lead to a backend on this host.
+    /// Records the affinity session of one flow: its client, and its backend on this host. Returns false if no frontend
+    /// uses session affinity, or if `key` belongs to no flow with such a backend.
     pub fn follow_up(&self, key: &Key) -> bool {
         let Some(flow_maps) = self.0.flow_maps.get() else { return false };
-        if self.are_unused() {
+        let is_affinity_unused = self.are_unused();
+        if is_affinity_unused {
             return false;
         }
 
-        let Ok(Some((flow, server, seen))) = flow_maps.delivery(key) else { return false };
+        let local_flow = flow_maps.delivery(key);
+        let Ok(Some((flow, server, seen))) = local_flow else { return false };
         let Some(session) = session_of_flow(&flow, server, seen) else { return false };
-        let is_local = true;
-        self.note([session], is_local);
+
+        // Store the session.
+        let has_local_backend = true;
+        self.note([session], has_local_backend);
         true
     }
 
@@ -313,14 +324,15 @@ impl Sessions {
 }
 
 impl SessionTable {
-    /// Returns the `found` affinity sessions, followed by copies of them for the other ports of the same VIP.
+    /// Returns the `originals`, which are affinity sessions, followed by copies of them for the other ports of the same
+    /// VIP.
     ///
     /// Copies are made only among frontends that [share sessions](crate::plan::shares_sessions), where a client must
     /// reach the same Pod at every port.
-    fn copy_to_sibling_ports(&self, found: impl IntoIterator<Item = Session>) -> Vec<Session> {
+    fn copy_to_sibling_ports(&self, originals: impl IntoIterator<Item = Session>) -> Vec<Session> {
         let mut sessions = Vec::new();
         let mut last_seen_by_pod = BTreeMap::new();
-        for session in found {
+        for session in originals {
             if self.shares_sessions(&session.port) {
                 let (vip, _port_number, _protocol) = session.port;
                 let pod = session.server.ip();
@@ -330,10 +342,10 @@ impl SessionTable {
             sessions.push(session);
         }
 
-        // The frontend at which a session was found gets a copy too, so that all ports have the latest time.
+        // The original's own frontend gets a copy too, so that all ports have the latest time.
         for ((vip, client, pod), seen) in last_seen_by_pod {
-            for (port, clients) in self.ports_of(vip) {
-                if let Some(server) = clients.shared_backend_of_pod(pod) {
+            for (port, sibling_frontend) in self.ports_of(vip) {
+                if let Some(server) = sibling_frontend.shared_backend_of_pod(pod) {
                     sessions.push(Session { port: *port, client, server, seen });
                 }
             }
@@ -348,44 +360,45 @@ impl SessionTable {
     }
 
     /// The frontends with session affinity at one VIP, each with its clients.
-    fn ports_of(&self, vip: IpAddr) -> impl Iterator<Item = (&TransportAddr, &Clients)> {
+    fn ports_of(&self, vip: IpAddr) -> impl Iterator<Item = (&TransportAddr, &FrontendSessions)> {
         // The map is sorted by address, so the VIP's ports follow its lowest possible key.
         let ports = self.frontends.range((vip, 0, Protocol::Tcp)..);
         ports.take_while(move |((address, ..), _)| *address == vip)
     }
 
-    /// Removes those of the `found` affinity sessions that must not replace their client's known session. A known
-    /// client must stay with its last backend while that accepts connections ("serves"), and may only move to a backend
-    /// that serves. The session of an unknown client is always kept.
+    /// Filters the `candidates`, which are affinity sessions that were read from flow records. A new client's session
+    /// is always kept. A known client's session is kept only if its backend accepts connections ("serves"), and if it
+    /// does not move the client away from another backend that serves.
     ///
     /// The timestamps cannot decide this: a NAT or UDP flow has the time of its last packet, and a closed connection
     /// that of its end. An old flow would thus seem newer than the client's latest one.
-    fn remove_superseded(&self, found: &mut Vec<Session>) {
+    fn remove_superseded(&self, candidates: &mut Vec<Session>) {
         let mut serving_by_port = BTreeMap::new();
-        found.retain(|session| {
-            let Some(clients) = self.frontends.get(&session.port) else { return true };
-            let Some(last) = clients.last_connections.get(&session.client) else { return true };
+        candidates.retain(|session| {
+            let Some(frontend) = self.frontends.get(&session.port) else { return true };
+            let Some(last) = frontend.last_connections.get(&session.client) else { return true };
 
             let serving =
-                serving_by_port.entry(session.port).or_insert_with(|| clients.serving_backends());
-            let leaves_serving_backend =
-                session.server != last.server && serving.contains(&last.server);
-            !leaves_serving_backend && serving.contains(&session.server)
+                serving_by_port.entry(session.port).or_insert_with(|| frontend.serving_backends());
+            let may_replace_last = session.server == last.server || !serving.contains(&last.server);
+            may_replace_last && serving.contains(&session.server)
         });
     }
 
-    /// Filters sessions that rest on a single UDP datagram, whose source may be forged. Removes those that have
-    /// expired, and admits new clients only until there are [`MAX_SESSIONS_FOR_DATAGRAMS`] sessions.
-    fn limit_half_open_sessions(&self, found: &mut Vec<Session>, now: u32) {
+    /// Removes the expired `candidates`, and limits the number of new clients among the rest.
+    ///
+    /// All candidates are affinity sessions of half-open UDP flows. Such a flow is a single datagram, whose source may
+    /// be forged. New clients are therefore admitted only until there are [`MAX_SESSIONS_FOR_DATAGRAMS`] sessions.
+    fn limit_half_open_sessions(&self, candidates: &mut Vec<Session>, now: u32) {
         let room = MAX_SESSIONS_FOR_DATAGRAMS.saturating_sub(self.count());
         let mut admitted_clients = HashSet::new();
 
-        found.retain(|session| {
-            let Some(clients) = self.frontends.get(&session.port) else { return false };
-            if now.saturating_sub(session.seen) > clients.timeout {
+        candidates.retain(|session| {
+            let Some(frontend) = self.frontends.get(&session.port) else { return false };
+            if now.saturating_sub(session.seen) > frontend.timeout {
                 return false;
             }
-            let is_known_client = clients.last_connections.contains_key(&session.client);
+            let is_known_client = frontend.last_connections.contains_key(&session.client);
             if is_known_client {
                 return true;
             }
@@ -493,7 +506,7 @@ impl SessionTable {
                 continue;
             }
 
-            let Clients { last_connections, clients_in_map, timeout, .. } = clients;
+            let FrontendSessions { last_connections, clients_in_map, timeout, .. } = clients;
             last_connections
                 .retain(|_, connection| now.saturating_sub(connection.seen) <= *timeout);
 
@@ -517,8 +530,10 @@ fn read_sessions(
 ) -> Result<Vec<Session>, SysError> {
     let mut sessions = Vec::new();
     let reads_local_flows = kind == FlowKind::Local;
-    flow_maps.visits(reads_local_flows, |flow, server, seen| {
-        if let Some(session) = session_of_flow(flow, server, seen)
+
+    // `visits` calls the closure for each local flow if its first argument is true, and for each NAT flow otherwise.
+    flow_maps.visits(reads_local_flows, |flow, server, timestamp| {
+        if let Some(session) = session_of_flow(flow, server, timestamp)
             && ports.contains(&session.port)
         {
             sessions.push(session);
@@ -541,7 +556,7 @@ impl LastConnection {
     }
 }
 
-impl Clients {
+impl FrontendSessions {
     /// The inputs of the frontend's Maglev table, if it shares sessions with the other ports of its VIP. Only such
     /// tables ignore the backends' ports, so that each of them selects the same Pod for a client.
     fn table_if_sessions_are_shared(&self) -> Option<&TableSpec> {
@@ -657,27 +672,29 @@ impl Clients {
     }
 }
 
-/// Selects the sessions whose backend still serves, but is not the one that the Maglev table selects for the client.
-/// Each comes with a [`Slot`] that points to its backend, to override the table with.
+/// Selects the sessions whose backend still accepts connections, but is not the one that the Maglev table selects for
+/// the client. Each comes with a [`Slot`], a table entry that points to the session's backend.
 fn remapped_sessions(
     table_spec: &TableSpec,
     sessions: impl Iterator<Item = Session>,
 ) -> impl Iterator<Item = (Session, Slot)> {
-    let slot_by_backend = slots_of_serving_backends(table_spec);
-    let maglev_table = table_spec.table().slots;
+    let entry_by_backend = slots_of_serving_backends(table_spec);
+    let table_entries = table_spec.table().slots;
 
     sessions.filter_map(move |session| {
-        let session_slot = *slot_by_backend.get(&session.server)?;
-        let index = hash::of_client(table_spec.seed, session.client).slot(table_spec.size.slots());
-        let table_slot = maglev_table.get(index as usize)?;
-        if table_slot.backend() == session_slot.backend() {
+        let session_entry = *entry_by_backend.get(&session.server)?;
+        let table_length = table_spec.size.slots();
+        let index = hash::of_client(table_spec.seed, session.client).slot(table_length);
+        let table_entry = table_entries.get(index as usize)?;
+        if table_entry.backend() == session_entry.backend() {
             return None;
         }
 
-        // The host that the table selects may have older connections of this client. The history flag makes the
-        // programs try other hosts for segments of unknown connections.
-        let history_includes_this_host = false;
-        Some((session, session_slot.with_history(history_includes_this_host)))
+        // The host that the table selects may have older connections of this client. `with_history` sets the flag that
+        // makes the programs try other hosts for unknown connections. Its argument is a second flag, which would make
+        // them look on this host before they forward.
+        let looks_here_first = false;
+        Some((session, session_entry.with_history(looks_here_first)))
     })
 }
 

@@ -23,7 +23,8 @@ pub(super) const PIN: &str = "CAPTURE";
 
 pub(crate) struct Capture {
     control: Array<MapData, CaptureControl>,
-    drafts: PerCpuArray<MapData, CapturedPacket>,
+    /// Each CPU's scratch record, in which the programs also count the lost records.
+    scratch_records: PerCpuArray<MapData, CapturedPacket>,
     ring: AsyncFd<RingBuf<MapData>>,
     pattern: u32,
     started: u64,
@@ -74,17 +75,19 @@ impl Capture {
         let directory = find_map_directory(instance)?;
         let lock = lock_capture(&directory)?;
 
-        // `control` switches capturing on, `drafts` counts the lost records, and `ring` carries the packets.
+        // `control` switches capturing on, and `ring` carries the packets. The programs build each packet in a per-CPU
+        // scratch record, which also counts the packets that were lost.
         let control_pin = directory.join(PIN);
         let control = open(&control_pin)?;
         let control_id = control.info()?.id();
         let control = Map::Array(control).try_into()?;
-        let drafts = Map::PerCpuArray(open(&directory.join("CAPTURE_DRAFT"))?).try_into()?;
+        let scratch_records =
+            Map::PerCpuArray(open(&directory.join("CAPTURE_DRAFT"))?).try_into()?;
         let ring = RingBuf::try_from(Map::RingBuf(open(&directory.join("CAPTURED"))?))?;
 
         let mut capture = Self {
             control,
-            drafts,
+            scratch_records,
             ring: sys::poll(ring)?,
             pattern: pattern(address),
             started: boot_time(),
@@ -98,7 +101,7 @@ impl Capture {
         while capture.ring.get_mut().next().is_some() {}
         capture.lost_earlier = capture.lost()?;
 
-        // The first renewal switches capturing on.
+        // Capturing stays on only until a deadline, in case this process is killed. Set the first deadline.
         capture.renew()?;
         Ok(capture)
     }
@@ -140,7 +143,7 @@ impl Capture {
 
     /// The number of records that did not fit into the ring buffer.
     pub(crate) fn lost(&self) -> Result<u64> {
-        let per_cpu = self.drafts.get(&0, 0)?;
+        let per_cpu = self.scratch_records.get(&0, 0)?;
         let total: u64 = per_cpu.iter().map(|draft| draft.lost).sum();
         Ok(total - self.lost_earlier)
     }

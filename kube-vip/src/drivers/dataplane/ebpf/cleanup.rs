@@ -29,8 +29,10 @@ pub fn left_instances() -> io::Result<BTreeSet<String>> {
     Pins::instances()
 }
 
-/// Detaches and removes the eBPF objects that an instance has pinned, of any layout version. Also removes its clsact
-/// filters, which have no pins, from the named `interfaces`.
+/// Removes what a stopped instance has left in the kernel: its pinned eBPF objects, of any layout version, and its
+/// clsact filters on the named `interfaces`.
+///
+/// The clsact qdiscs that it has added are not removed here. The report lists them for the caller.
 pub fn remove_left<'a>(
     instance: &str,
     interfaces: impl Iterator<Item = &'a String>,
@@ -38,6 +40,7 @@ pub fn remove_left<'a>(
     let mut report = CleanupReport::default();
 
     if let Some(pins) = Pins::of(instance).filter(Pins::exists) {
+        // Unpinned programs may run a little longer, so first make them stop answering for their VIPs.
         end_instance_leases(instance);
 
         report.qdiscs = pins.qdiscs();

@@ -52,9 +52,10 @@ pub(crate) fn remove_record(instance: &str) {
     }
 }
 
-/// Checks whether one of these interfaces still has an earlier agent's programs, whose pins are now hidden by another
-/// mount at `/sys/fs/bpf`. If so, returns a message that explains why the instance cannot attach its own.
+/// Returns an error message if an earlier agent's programs are still attached to one of these interfaces, but another
+/// mount at `/sys/fs/bpf` hides their pins. The instance cannot attach its own programs then.
 pub(crate) async fn find(instance: &str, mut ifindexes: impl Iterator<Item = u32>) -> Option<&str> {
+    // A bpffs mount is identified by the device number of its file system (`st_dev`).
     let earlier_file_system = recorded_file_system(instance)?;
     let visible_file_system = Pins::device();
     if visible_file_system == Some(earlier_file_system) {

@@ -81,26 +81,29 @@ impl PreviousTable {
 
     /// Adapts this old Maglev table to a new one with another size or hash function, in which any flow may land in any
     /// of the `new_slot_count` slots. All slots of the result are therefore equal, and name hosts from the whole old
-    /// table. `is_nat_hop` selects the nodes that are NAT next hops.
+    /// table. Hosts are node indices, and `is_nat_hop` selects those that stand for NAT next hops.
     pub(crate) fn rehashed(&self, new_slot_count: u32, is_nat_hop: impl Fn(u16) -> bool) -> Self {
         let current_hosts = self.slots.iter().map(|slot| slot.node);
         let all_hosts = current_hosts.chain(self.previous_hosts());
 
-        // A slot has room for its own host and `DEPTH` previous ones. Any further hosts are left out, and report their
-        // connections instead.
+        // A slot has room for its own host and `DEPTH` previous ones. A host that does not fit is left out. Its flows
+        // are still found, because each host reports its connections to its peers.
+        let max_hosts = 1 + DEPTH;
         let mut hosts = Vec::new();
+
+        // `was_here` marks a slot that may have flows on this host.
         let mut had_local_flows = self.slots.iter().any(|slot| slot.was_here);
         for host in all_hosts.filter(|host| *host != NO_HOST) {
             // The flows through a NAT next hop are recorded on this host, like those to local backends.
             if host == THIS_NODE || is_nat_hop(host) {
                 had_local_flows = true;
-            } else if hosts.len() <= DEPTH && !hosts.contains(&host) {
+            } else if hosts.len() < max_hosts && !hosts.contains(&host) {
                 hosts.push(host);
             }
         }
 
         // The first host becomes the slot's own, and the rest its history.
-        hosts.resize(DEPTH + 1, NO_HOST);
+        hosts.resize(max_hosts, NO_HOST);
         let history = History(std::array::from_fn(|index| hosts[index + 1]));
         let slot = PreviousSlot { node: hosts[0], history, was_here: had_local_flows };
         Self { slots: vec![slot; new_slot_count as usize] }
@@ -163,8 +166,8 @@ impl PreviousTable {
     }
 
     /// Derives the history (the list of previous hosts) of each slot of a new table from the same slot of this old one.
-    /// Sets the history flags in the new slots, and returns the histories in their packed form, or an empty list if no
-    /// slot has one.
+    /// Sets the history flags in the new slots, and returns the histories in their packed form (`Past`), or an empty
+    /// list if no slot has one.
     ///
     /// Hosts that `is_kept` rejects leave the histories. `is_nat_hop` selects the nodes that are NAT next hops.
     pub(crate) fn carry_over(
@@ -173,8 +176,11 @@ impl PreviousTable {
         is_kept: impl Fn(u16) -> bool,
         is_nat_hop: impl Fn(u16) -> bool,
     ) -> Vec<Past> {
+        /// The old slot, the new slot, and the new slot's host.
+        type CacheKey = (PreviousSlot, Slot, u16);
+
         // A table has few distinct pairs of an old and a new slot, so their results are cached.
-        let mut cache: [Option<(_, Slot, Past)>; CACHE_SIZE] = [None; CACHE_SIZE];
+        let mut cache: [Option<(CacheKey, Slot, Past)>; CACHE_SIZE] = [None; CACHE_SIZE];
         let mut histories = Vec::with_capacity(new_table.slots.len());
 
         let new_slots = new_table.slots.iter_mut().zip(&new_table.nodes);
@@ -195,7 +201,8 @@ impl PreviousTable {
             }
         }
 
-        if histories.iter().any(|history| history.is_some()) { histories } else { Vec::new() }
+        let names_any_host = histories.iter().any(|history| history.is_some());
+        if names_any_host { histories } else { Vec::new() }
     }
 }
 

@@ -92,14 +92,16 @@ impl Interfaces {
         self.update_interface_maps(context.object, desired)?;
 
         self.fall_back_to_tc_if_xdp_is_harmful(desired);
-        self.decide_on_side_devices(&context, desired);
+
+        // Decide whether interfaces other than uplinks get the load-balancing program too.
+        self.update_balancing_on_non_uplinks(&context, desired);
 
         self.bridge_ports.attach(&mut context, &wanted_bridge_ports, is_audit_due);
         self.attach_all(&mut context, desired, &wanted);
         // If XDP has just failed on one interface, all of them must use TC.
         self.spread_tc_fallback(&mut context, desired, &wanted);
 
-        // While an unused XDP program stays pinned, the next agent would have to load a replacement for it.
+        // Unpin an unused XDP program. Otherwise the next agent would load a new one only to replace it.
         if is_audit_due
             && !self.uses_xdp()
             && let Some(pins) = context.pins
@@ -131,7 +133,11 @@ impl Interfaces {
 
     /// Decides whether side devices get the load-balancing program. Those are the interfaces other than uplinks behind
     /// which there may be clients.
-    fn decide_on_side_devices(&mut self, context: &AttachContext<'_>, desired: &DataPlane) {
+    fn update_balancing_on_non_uplinks(
+        &mut self,
+        context: &AttachContext<'_>,
+        desired: &DataPlane,
+    ) {
         self.balances_on_side_devices = context.has_frontends && self.uses_only_tc(desired);
     }
 
@@ -156,6 +162,9 @@ impl Interfaces {
     }
 
     /// If one interface has just had to use TC instead of XDP, moves the balancer to TC on all others too.
+    ///
+    /// XDP and TC cannot be mixed: most drivers drop the frames that XDP redirects to them, unless they run an XDP
+    /// program themselves.
     fn spread_tc_fallback(
         &mut self,
         context: &mut AttachContext<'_>,
@@ -166,7 +175,9 @@ impl Interfaces {
             && let Some(fallback) = self.find_fallback()
         {
             self.fallback = Some(fallback);
-            self.decide_on_side_devices(context, desired);
+
+            // With TC everywhere, interfaces other than uplinks may get the balancer too.
+            self.update_balancing_on_non_uplinks(context, desired);
             // `attach` applies `self.fallback` to each interface's plan.
             for (name, (uplink, role)) in wanted {
                 self.attach(context, name, uplink, *role);
@@ -273,22 +284,32 @@ impl Interfaces {
         }
     }
 
-    /// Attaches the programs to an interface, or refreshes its existing attachment, and logs any change.
-    fn attach(&mut self, context: &mut AttachContext<'_>, name: &str, uplink: &Uplink, role: Role) {
-        let mut uplink = self.with_tc_fallback(name, uplink);
-        if role == Role::Replies && is_side_device(&uplink) {
-            self.restrict_side_device(name, &mut uplink, context.has_frontends);
+    /// Attaches the programs to an interface as its `planned` settings say, or refreshes its existing attachment. Logs
+    /// any change.
+    fn attach(
+        &mut self,
+        context: &mut AttachContext<'_>,
+        name: &str,
+        planned: &Uplink,
+        role: Role,
+    ) {
+        let mut plan = self.with_tc_fallback(name, planned);
+
+        // An interface that only carries replies may have clients behind it too, which makes it a "side device". It can
+        // run the balancer only while all uplinks use TC.
+        if role == Role::Replies && is_side_device(&plan) {
+            self.remove_balancer_unless_usable(name, &mut plan, context.has_frontends);
         }
-        let target = Target { pins: context.pins, tag: context.tag, name, ifindex: uplink.index };
+        let target = Target { pins: context.pins, tag: context.tag, name, ifindex: plan.index };
 
         let existing = self.attachments.remove(name);
         let old_state = existing.as_ref().map(logged_state);
         let attachment = match existing {
             Some(mut attachment) => {
-                self.refresh(&mut attachment, context.object, &target, uplink);
+                self.refresh(&mut attachment, context.object, &target, plan);
                 attachment
             }
-            None => Attachment::new(context.object, &target, uplink, role),
+            None => Attachment::new(context.object, &target, plan, role),
         };
 
         if old_state != Some(logged_state(&attachment)) {
@@ -297,10 +318,13 @@ impl Interfaces {
         self.attachments.insert(name.to_owned(), attachment);
     }
 
-    /// Removes the load-balancing program from the `plan` of a side device, an interface other than an uplink behind
-    /// which there may be clients. The program stays only if there are frontends and all uplinks use TC. If XDP is the
-    /// obstacle, that is logged before the device is first attached.
-    fn restrict_side_device(&self, name: &str, plan: &mut Uplink, has_frontends: bool) {
+    /// Removes the load-balancing program from the `plan` of a side device, unless it can be used there. A side device
+    /// is no uplink, but may have clients behind it.
+    ///
+    /// If XDP is the obstacle, that is logged before the device is first attached.
+    fn remove_balancer_unless_usable(&self, name: &str, plan: &mut Uplink, has_frontends: bool) {
+        // This is true if there are frontends and all uplinks use TC. XDP could not send NAT replies to a side device,
+        // because bridges and most drivers drop such frames.
         if self.balances_on_side_devices {
             return;
         }
@@ -326,8 +350,8 @@ impl Interfaces {
         target: &Target<'_>,
         uplink: Uplink,
     ) {
-        let is_audit = !self.is_audited;
-        let was_detached = is_audit && attachment.drop_detached_links(target);
+        let is_audit_due = !self.is_audited;
+        let was_detached = is_audit_due && attachment.drop_detached_links(target);
         if was_detached {
             warn!(
                 interface = target.name,
@@ -335,22 +359,25 @@ impl Interfaces {
             );
         }
 
-        let must_retry = !attachment.is_whole() && attachment.tried.elapsed() >= RETRY_INTERVAL;
+        let last_attempt = attachment.tried;
+        let must_retry = !attachment.is_whole() && last_attempt.elapsed() >= RETRY_INTERVAL;
         if was_detached || must_retry || attachment.uplink != uplink {
             attachment.uplink = uplink;
             attachment.attach(object, target);
-        } else if is_audit {
-            attachment.restore_order(object, target);
+        } else if is_audit_due {
+            // Move our TC programs back to the front, if another product has attached ahead of them.
+            attachment.restore_tc_order(object, target);
         }
     }
 
-    /// Sets `fallback`, which moves all uplinks from XDP to TC, if native XDP would do harm on one of them. Clears a
-    /// fallback that existed only because there was nothing to balance, once the plan allows XDP again.
+    /// Sets `self.fallback`, which moves all uplinks from XDP to TC, if native XDP would do harm on one of them.
     fn fall_back_to_tc_if_xdp_is_harmful(&mut self, desired: &DataPlane) {
         for (name, uplink) in &desired.uplinks {
-            let was_only_idle =
+            // A host with nothing to balance uses TC, because XDP would gain nothing. That fallback ends for the whole
+            // host as soon as the plan allows XDP on any uplink.
+            let is_fallback_for_idle_host =
                 self.fallback.as_ref().is_some_and(|fallback| fallback.reason == NOT_BALANCING);
-            if was_only_idle && uplink.xdp == XdpMode::Auto {
+            if is_fallback_for_idle_host && uplink.xdp == XdpMode::Auto {
                 self.fallback = None;
             }
 
@@ -369,6 +396,8 @@ impl Interfaces {
     /// Why native XDP would do harm on an uplink, if it would: it may conflict with Calico, or cost the host its
     /// offloads. The planner cannot see either, because they show only in the host's `/sys`.
     fn reason_to_avoid_xdp(&self, name: &str, uplink: &Uplink) -> Option<&'static str> {
+        // The offloads are checked only for an uplink that is new or has a new plan. An existing attachment keeps its
+        // hook.
         let is_attached_as_planned =
             self.attachments.get(name).is_some_and(|attachment| attachment.uplink == *uplink);
 
@@ -414,6 +443,8 @@ fn wanted_interfaces(desired: &DataPlane) -> WantedInterfaces<'_> {
 
 /// Detaches a previous agent's programs from the hooks that are no longer wanted. All `wanted` interfaces keep their
 /// egress program. The ingress program stays on the `bridge_ports`, and where clients' packets may arrive.
+///
+/// `tag` tells this instance's clsact filters from those of other instances.
 fn detach_inherited(
     pins: &Pins,
     tag: u32,
@@ -423,6 +454,7 @@ fn detach_inherited(
     let mut kept_ingress = bridge_ports.clone();
     let mut kept_egress = BTreeSet::new();
     for (device, role) in wanted.values() {
+        // A side device is no uplink, but may have clients behind it.
         let receives_clients = *role == Role::Uplink || is_side_device(device);
         if receives_clients {
             kept_ingress.insert(device.index);

@@ -48,6 +48,8 @@ impl Kernel {
         preloaded: Option<PreloadedPrograms>,
     ) -> Result<Self, LoadError> {
         let mut pins = secure_pins(instance);
+
+        // `promote` moves the pins of preloaded programs into place. It discards them if they have other limits.
         let preloaded = match (preloaded, &pins) {
             (Some(programs), Some(pins)) => programs.promote(pins, limits),
             _ => None,
@@ -56,6 +58,8 @@ impl Kernel {
         // Programs without IPv6 can be replaced later only if their maps are pinned. Otherwise include IPv6 at once.
         let ipv6 = limits.ipv6 || pins.is_none();
         let mut limits = Limits { ipv6, ..limits.clone() };
+
+        // The tag tells this instance's TC filters from those of other instances.
         let tag = tag(instance);
 
         // Programs are preloaded only if no previous agent has left any pins.
@@ -63,6 +67,9 @@ impl Kernel {
             Some(_) => Inheritance::Nothing,
             None => prepare_pins(&mut pins, &limits, hook, tag)?,
         };
+
+        // The previous agent may have lacked the memory for the IPv6 programs. Failing to load them here would end its
+        // connections, so start without them if it did.
         if must_resume_without_ipv6(&inheritance, pins.as_ref()) {
             limits.ipv6 = false;
         }
@@ -79,7 +86,9 @@ impl Kernel {
         }
 
         let map_sync = start_map_sync(&object, &limits, pins.as_ref(), started_empty)?;
-        let closed = reserve_closed_port();
+
+        // To reset a connection, the programs redirect its segments to this port, on which nothing listens.
+        let closed_port = reserve_closed_port();
         let monitor = watch_flow_tables(&mut object, pins.as_ref(), &mut limits)?;
 
         let mut kernel = Self {
@@ -88,7 +97,7 @@ impl Kernel {
             retention: Retention::default(),
             map_sync,
             pins,
-            closed,
+            closed: closed_port,
             started_empty,
             tag,
             _monitor: monitor,
@@ -188,7 +197,7 @@ fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inherit
         warn!(error = %chain(&error), "failed to finish growing a flow table; recent connections may be lost");
     }
 
-    let leftovers = match pins.leftovers() {
+    let leftovers = match pins.prune_and_list_leftovers() {
         Ok(leftovers) => leftovers,
         Err(error) => {
             warn!(path = %pins, %error, "failed to read the pin directory");
@@ -292,7 +301,7 @@ fn watch_flow_tables(
     limits: &mut Limits,
 ) -> Result<Option<Monitor>, LoadError> {
     let maps = &mut object.maps;
-    // The handles to the initial tables would keep those allocated after a resize.
+    // Close the handles to the initial tables. Otherwise a resize could not free their memory.
     maps.release_flow_tables().map_err(|source| LoadError::Map { name: "FLOWS4", source })?;
     maps.flow_tables.set_pins(pins.map(Pins::maps));
 
@@ -328,8 +337,8 @@ pub(crate) fn clear(instance: &str) {
 }
 
 /// Pins the XDP program, so that several kube-vip instances on one interface can chain their programs by tail calls.
-/// Wherever another instance calls one of this instance's earlier programs, which are pinned in `old_directories`, it
-/// calls the new one from now on.
+/// `old_directories` hold the pins of this instance's earlier programs. Other instances' calls to those are redirected
+/// to the new program.
 ///
 /// Does nothing if the kernel does not allow the program to make tail calls.
 pub(crate) fn publish_xdp_program(object: &mut Object, old_directories: &[PathBuf], pins: &Pins) {
@@ -341,7 +350,8 @@ pub(crate) fn publish_xdp_program(object: &mut Object, old_directories: &[PathBu
     }
 
     if let Err(error) = replace_xdp_program(object, old_directories, pins) {
-        warn!(error = %chain(&*error), "failed to pin the XDP program; other instances cannot share its interfaces");
+        let error_with_causes = chain(&*error);
+        warn!(error = %error_with_causes, "failed to pin the XDP program; other instances cannot share its interfaces");
     }
 }
 

@@ -169,6 +169,7 @@ impl Maps {
             frontend_ids_fd: duplicate_fd("FRONTEND_IDS")?,
             frontend_list_fd: duplicate_fd("FRONTEND_LIST")?,
             affinities: duplicate_fd("AFFINITIES")?,
+            // The node indices that are too large for a Maglev slot.
             far_nodes: duplicate_fd("FAR_NODES")?,
             pool: duplicate_fd("POOL")?,
             pool_cells: duplicate_fd("POOL_CELLS")?,
@@ -179,8 +180,9 @@ impl Maps {
                 backends: duplicate_typed(programs, "BACKEND_STATS")?,
             }),
             flow_tables,
+            // Each task later takes its handle out of the `Option`.
             records: [Some(for_next_hops), Some(for_affinity)],
-            // These are the handles for replicating flows to other hosts.
+            // The handles for replicating flows to other hosts.
             travels: Some(ReplicationMaps {
                 records: for_replication,
                 changes: [
@@ -193,6 +195,8 @@ impl Maps {
             vips: take_typed(programs, "VIPS")?,
             frontends: take_typed(programs, "FRONTENDS")?,
             source_ranges: take_typed(programs, "SOURCE_RANGES")?,
+            // `TABLE` is the template for Maglev tables. `TABLES` holds those of the default size, and `TABLES_SIZED`
+            // all others.
             table: take_untyped(programs, "TABLE")?,
             tables: take_untyped(programs, "TABLES")?,
             tables_sized: take_untyped(programs, "TABLES_SIZED")?,

@@ -182,8 +182,9 @@ impl Object {
         }
         let mut programs = loader.load(&for_ip_versions(object, has_ipv6))?;
 
-        // If a previous agent of this build has pinned its programs, use those and skip the verifier. The unloaded
-        // programs that they replace are kept, because only those can be loaded again.
+        // If a previous agent of this build has pinned its programs, use those and skip the verifier. Moving a TC
+        // program to the front of its hook later needs a fresh copy, which cannot be loaded from a pin. So keep the
+        // unloaded originals too.
         let unloaded_originals = match pins {
             Some(pins) => verified::reuse(&mut programs, hook, variant, pins),
             None => Originals::new(),
@@ -195,10 +196,13 @@ impl Object {
         // If tracing is on, pass the programs' trace records to the log.
         trace::forward(&mut programs);
         let maps = Maps::take(&mut programs, flow_tables)?;
+
+        // A table grows by moving to a new map. Open descriptors would keep the first map allocated.
         if limits.grows {
             close_initial_flow_tables(&mut programs);
         }
 
+        // Loading has left freed heap memory behind. Give it back to the operating system.
         memory::return_freed();
         Ok(Self { maps, programs, has_tail_calls, unloaded_originals })
     }
@@ -256,7 +260,8 @@ impl Object {
     /// running the present copy.
     pub(crate) fn unload_classifier(&mut self, direction: Direction) -> Result<(), LoadError> {
         let name = direction.program();
-        // A program that was opened from its pin cannot be loaded again, but its original can.
+        // The present copy may have been opened from a previous agent's pin, and then has no instructions to load. In
+        // that case, `unloaded_originals` has the same program as it was parsed from the ELF object.
         if let Some(original) = self.unloaded_originals.remove(name)
             && let Some(program) = self.programs.program_mut(name)
         {
@@ -553,8 +558,8 @@ pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError 
 
     let log = verifier_log.to_string();
     debug!(program = name, %log, "verification failed");
-    // The verifier complains about the kernel's missing BTF. That is not the cause if the programs were loaded with the
-    // `arg:ctx` tags, which make that BTF unnecessary.
+    // If `are_needed` is true, the programs were given `arg:ctx` tags, which replace the kernel's BTF. So missing BTF
+    // is the cause only if it is false.
     if log.contains(NO_BTF) && !context_tags::are_needed() {
         return LoadError::NoBtf(name);
     }
@@ -568,7 +573,8 @@ pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError 
         return LoadError::Aya(ProgramError::from(error).into());
     }
 
-    LoadError::Program { name, said: describe_rejection(io_error, &log) }
+    let kernel_message = describe_rejection(io_error, &log);
+    LoadError::Program { name, said: kernel_message }
 }
 
 /// Describes why the kernel rejected a program: its error, the last message of the `verifier_log`, and advice if a lack

@@ -238,10 +238,15 @@ impl Pins {
         restrict_or_remove(&self.instance_directory)
     }
 
-    /// Lists the pin directories that hold previous agents' data planes, with that of an interrupted upgrade last.
-    /// Removes the directories that have no maps, and that of an upgrade which never handled traffic.
-    pub(crate) fn leftovers(&self) -> io::Result<Vec<Leftover>> {
+    /// Removes the useless pin directories of previous agents, and lists the others. A directory is useless if it has
+    /// no maps, or if it belongs to an upgrade that never handled traffic.
+    ///
+    /// An interrupted upgrade that did handle traffic comes last in the list.
+    pub(crate) fn prune_and_list_leftovers(&self) -> io::Result<Vec<Leftover>> {
         let interrupted_upgrade = self.instance_directory.join(INTERRUPTED);
+
+        // An upgrade builds its data plane in a staging directory. Move that to `interrupted_upgrade` if it has handled
+        // traffic, and otherwise remove it.
         self.vacate_staging_directory(&interrupted_upgrade)?;
 
         let mut leftovers = Vec::new();

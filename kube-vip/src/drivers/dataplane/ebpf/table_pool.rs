@@ -78,9 +78,11 @@ impl TablePool {
         pins: &TablePins,
         tables: &[(u32, Option<&PooledTable>)],
     ) -> Result<(), SysError> {
+        // Reserve all cells first, so that `store` always finds a free one.
         let needed_cells = tables.iter().filter(|(_, table)| table.is_some()).count();
         self.reserve(maps, pins, needed_cells)?;
 
+        // `TABLES_SIZED` is an array of standalone table maps, indexed by frontend id.
         let standalone_tables = maps.tables_sized.fd().as_fd();
         let mut with_obsolete_map = Vec::new();
         for &(id, table) in tables {
@@ -115,12 +117,13 @@ impl TablePool {
             return Ok(());
         }
 
-        // Running programs may still look for the standalone maps. Writing one of the pool's arrays (chunks) to its
-        // outer map again makes the kernel wait until those programs have finished.
+        // Running programs may still look for the standalone maps, so wait until they have finished. The kernel waits
+        // for them in every write to an array of maps. Installing the pool's last array again serves as that write.
         let last_chunk = self.chunks.len() - 1;
-        self.install_chunks_and_free_cells(maps, last_chunk)?;
+        self.install_chunks_and_wait_for_programs(maps, last_chunk)?;
 
-        sys::remove_batch(maps.tables_sized.fd().as_fd(), "TABLES_SIZED", frontend_ids)?;
+        let standalone_tables = maps.tables_sized.fd().as_fd();
+        sys::remove_batch(standalone_tables, "TABLES_SIZED", frontend_ids)?;
         for id in frontend_ids {
             pins.remove(*id);
         }
@@ -136,9 +139,11 @@ impl TablePool {
         Ok(Some(cell))
     }
 
-    /// Ensures that this many cells (places for one table) are free. Adds chunks (arrays of cells) if necessary, and
-    /// writes them to `POOL`. The kernel waits for all running programs in that write, which makes the cells in
-    /// `pending_free` safe to use.
+    /// Ensures that the pool has this many free `cells`. A cell holds one Maglev table, and a chunk is an array of
+    /// cells.
+    ///
+    /// The cells in `pending_free` are unused, but are either new or may still be read by a running program. Writing
+    /// chunks to the outer map `POOL` waits for all running programs, and so makes those cells free.
     fn reserve(&mut self, maps: &Maps, pins: &TablePins, cells: usize) -> Result<(), SysError> {
         if self.free.len() >= cells {
             return Ok(());
@@ -149,13 +154,14 @@ impl TablePool {
         }
 
         let first_to_write = self.first_chunk_to_write(maps)?;
-        self.install_chunks_and_free_cells(maps, first_to_write)
+        self.install_chunks_and_wait_for_programs(maps, first_to_write)
     }
 
     /// Creates and pins another array of Maglev tables (a chunk). Its elements (cells) become free once it is written
     /// to the outer map `POOL`.
     fn add_chunk(&mut self, pins: &TablePins) -> Result<(), SysError> {
-        let chunk = self.template.create(CHUNK_CELLS, Length::One)?;
+        // `template` has the key and value types of a chunk. All chunks have the same length.
+        let chunk = self.template.create(CHUNK_CELLS, Length::Fixed)?;
         let index = self.chunks.len() as u32;
         pins.pin_chunk(index, chunk.as_fd());
         self.chunks.push(chunk);
@@ -184,7 +190,11 @@ impl TablePool {
     /// Writes the pool's arrays of tables (chunks), from index `first` on, to the outer map `POOL`. That write waits
     /// for all running programs (Linux kernel/bpf/syscall.c, `maybe_wait_bpf_programs`), so afterwards none can still
     /// read the cells in `pending_free`, and they become free.
-    fn install_chunks_and_free_cells(&mut self, maps: &Maps, first: usize) -> Result<(), SysError> {
+    fn install_chunks_and_wait_for_programs(
+        &mut self,
+        maps: &Maps,
+        first: usize,
+    ) -> Result<(), SysError> {
         install(maps, first as u32, &self.chunks[first..])?;
         self.free.append(&mut self.pending_free);
         Ok(())

@@ -92,8 +92,11 @@ pub(crate) struct Table {
 }
 
 impl TableSpec {
-    /// Collects the inputs of a Maglev table for the backends in `entries`. If `known` lists the same backends, it is
-    /// shared instead of copied, which saves memory with thousands of tables.
+    /// Collects the inputs of a Maglev table. Each of `entries` is split in two: its address and weight go into
+    /// `backends`, and its map indices and health into `targets`.
+    ///
+    /// If `known` equals the resulting `backends`, it is shared instead of copied. That saves memory with thousands of
+    /// tables.
     pub(crate) fn new(
         size: TableSize,
         seed: u64,
@@ -105,6 +108,8 @@ impl TableSpec {
             _ => entries.iter().copied().map(Entry::to_backend).collect(),
         };
         let targets = entries.iter().map(Entry::target).collect();
+
+        // By default, a backend's port is part of its hash. The caller may change that afterwards.
         Self { size, seed, ignores_ports: false, backends, targets }
     }
 
@@ -229,19 +234,22 @@ fn per_slot<T: Copy>(
 }
 
 impl Table {
-    /// Serialises the Maglev table into the elements ("lines") of its eBPF array. `histories` has each slot's previous
-    /// hosts, or is empty. `changed_at` is the `CLOCK` second of the table's installation.
+    /// Serialises the Maglev table into the elements ("lines") of its eBPF array: its slots, the list of this host's
+    /// backends, and the `histories`.
+    ///
+    /// `histories` has each slot's previous hosts, or is empty. `changed_at` is the `CLOCK` second of the table's
+    /// installation.
     pub(crate) fn lines(&self, histories: &[Past], changed_at: u32) -> Vec<Line> {
-        let Self { slots, locals, .. } = self;
+        let Self { slots, locals: local_backends, .. } = self;
         let geometry = Geometry {
             slots: slots.len() as u32,
-            locals: locals.len() as u32,
+            locals: local_backends.len() as u32,
             histories: !histories.is_empty(),
         };
 
         let empty = Line { slots: [Slot::NONE; SLOTS_PER_LINE as usize] };
         let mut lines = vec![empty; geometry.lines() as usize];
-        geometry.write(&mut lines, slots, locals, histories, changed_at);
+        geometry.write(&mut lines, slots, local_backends, histories, changed_at);
         lines
     }
 }

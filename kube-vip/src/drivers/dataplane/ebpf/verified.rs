@@ -98,13 +98,14 @@ pub(super) fn pin(programs: &Ebpf, variant: Variant, maps: &Path) {
 }
 
 /// Removes the pinned programs of this build, in all variants, and pins those that are loaded now.
-fn replace_pins(programs: &Ebpf, variant: Variant, maps: &Path) -> io::Result<()> {
-    let all_variants = object_directory(maps, &fingerprint());
+fn replace_pins(programs: &Ebpf, variant: Variant, map_directory: &Path) -> io::Result<()> {
+    let all_variants = object_directory(map_directory, &fingerprint());
     remove_tree(&all_variants)?;
     std::fs::create_dir_all(&all_variants)?;
 
-    // While tracing, there is no directory, and nothing is pinned.
-    let Some(directory) = variant.directory(maps) else { return Ok(()) };
+    // There is no directory if the programs' debug tracing is on. Each load then has a log of its own, so the next
+    // agent could not reuse them.
+    let Some(directory) = variant.directory(map_directory) else { return Ok(()) };
     std::fs::create_dir(&directory)?;
 
     for name in [XDP, TC, EGRESS] {

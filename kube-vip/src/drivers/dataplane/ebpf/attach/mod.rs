@@ -93,7 +93,7 @@ pub struct Attachment {
     pub(crate) hook_reason: Option<String>,
     egress_error: Option<String>,
     order_error: Option<String>,
-    last_move: Option<MoveToFront>,
+    last_move_to_front: Option<MoveToFront>,
     /// When the driver last reset the link because of us.
     last_link_reset: Option<Instant>,
     xdp: Option<XdpLink>,
@@ -115,7 +115,10 @@ impl Attachment {
         self.tc_ingress.is_some()
     }
 
-    /// Attaches the programs to an interface. Failures are recorded in `reason`.
+    /// Attaches the programs to an interface.
+    ///
+    /// This never fails. Each kind of problem has a field of its own: `hook_reason` for the load-balancing program,
+    /// `egress_error` for the egress program, and `order_error` for their order at TC. `reason` joins all three.
     pub(crate) fn new(
         object: &mut Object,
         target: &Target<'_>,
@@ -129,11 +132,12 @@ impl Attachment {
             egress: Egress::None,
             reason: None,
             added_clsact: false,
+            // The time of the last attempt to attach.
             tried: Instant::now(),
             hook_reason: None,
             egress_error: None,
             order_error: None,
-            last_move: None,
+            last_move_to_front: None,
             last_link_reset: None,
             xdp: None,
             tc_ingress: None,
@@ -143,8 +147,8 @@ impl Attachment {
         attachment
     }
 
-    /// Attaches the programs that this interface lacks, and moves the load-balancing program to the hook (XDP or TC)
-    /// that the plan in `self.uplink` asks for. Failures are recorded in `reason`.
+    /// Attaches the programs that this interface lacks. On an uplink, also moves the load-balancing program to the
+    /// planned hook (XDP or TC). Records the time of this attempt in `tried`, and any failures in `reason`.
     pub(crate) fn attach(&mut self, object: &mut Object, target: &Target<'_>) {
         self.tried = Instant::now();
 
@@ -156,9 +160,12 @@ impl Attachment {
 
         match self.role {
             Role::Uplink => self.attach_uplink(object, target),
+            // This interface is no uplink. It gets the load-balancing program only if it has clients of its own.
             Role::Replies => self.update_reply_device_ingress(object, target),
         }
-        self.restore_order(object, target);
+
+        // Another product may have attached its TC programs ahead of ours.
+        self.restore_tc_order(object, target);
     }
 
     /// Attaches the egress program, and records a failure in `egress_error`.
@@ -341,11 +348,12 @@ impl Attachment {
     /// that report this attachment's status.
     ///
     /// Moves are rate-limited, because that product may do the same. Meanwhile, `order_error` reports the problem.
-    pub(crate) fn restore_order(&mut self, object: &mut Object, target: &Target<'_>) {
+    pub(crate) fn restore_tc_order(&mut self, object: &mut Object, target: &Target<'_>) {
         let links = self.tc_egress.iter_mut().chain(&mut self.tc_ingress);
         let displaced_links: Vec<_> =
             links.filter(|link| link.order(target) == Order::Behind).collect();
-        let is_backing_off = self.last_move.is_some_and(|last| last.at.elapsed() < last.backoff);
+        let is_backing_off =
+            self.last_move_to_front.is_some_and(|last| last.at.elapsed() < last.backoff);
 
         if displaced_links.is_empty() {
             self.order_error = None;
@@ -370,13 +378,13 @@ impl Attachment {
     ///
     /// Each move runs the verifier, and other software that attaches TC programs may keep taking the first position.
     fn delay_next_move(&mut self) {
-        let backoff = match self.last_move {
+        let backoff = match self.last_move_to_front {
             Some(last) if last.at.elapsed() < 2 * MAX_MOVE_DELAY => {
                 MAX_MOVE_DELAY.min(2 * last.backoff)
             }
             _ => MIN_MOVE_DELAY,
         };
-        self.last_move = Some(MoveToFront { at: Instant::now(), backoff });
+        self.last_move_to_front = Some(MoveToFront { at: Instant::now(), backoff });
     }
 
     /// Updates the fields that report this attachment's status (the hooks in use, and the reason for any degradation)

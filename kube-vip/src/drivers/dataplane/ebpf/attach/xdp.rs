@@ -58,10 +58,15 @@ impl XdpLink {
         Ok(Self { mode, position, link: Some(link) })
     }
 
-    /// Chains this instance's program behind that of the kube-vip instance which occupies the interface's XDP hook, and
-    /// takes on its mode (native or generic). Fails if the occupant is not kube-vip.
+    /// Makes the kube-vip instance that occupies the interface's XDP hook tail-call this instance's program. The result
+    /// has the occupant's mode, native or generic.
+    ///
+    /// Fails if the occupant is not kube-vip. Also fails if `position` is `None`, which means that this instance has no
+    /// pins, and so cannot be chained.
     fn chain_behind_occupant(position: Option<ChainPosition>) -> Result<Self> {
         let mut occupied_hook = None;
+
+        // `join` returns the occupant's hook, or `None` if no kube-vip instance occupies one.
         if let Some(position) = &position {
             occupied_hook =
                 position.join().context("failed to chain behind another instance's program")?;
@@ -107,12 +112,13 @@ pub(super) fn pinned_mode(target: &Target<'_>) -> Option<Ingress> {
 pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
     let Some(pins) = target.pins else { return Ok(()) };
 
-    // Keep the link open until this function returns. Closing its last descriptor detaches the program at once, whereas
-    // the kernel would do so only later if the pin were the last reference.
+    // Hold the link open until this function returns. Closing it then detaches the program at once. If the link were
+    // only unpinned, the kernel would detach the program some time later.
     let pin = pinned_mode(target).map(|mode| pins.link(pin_name(mode), target.ifindex));
     let _open_link = pin.map(|pin| sys::open_pinned(&pin));
 
-    // Leaving the interface's chain of XDP programs removes the link's pin, or passes the link to the next instance.
+    // Several kube-vip instances can share one link, because their programs tail-call each other in a chain. `leave`
+    // hands the link to the next instance in that chain, or unpins it if there is none.
     if let Some(position) = chain_position(target) {
         position.leave()?;
     }

@@ -32,7 +32,7 @@ pub struct Sockets {
     attached: Option<Attached>,
     /// Why the programs are not attached, or do not cover the requested clients.
     reason: Option<String>,
-    tried: Option<Instant>,
+    last_attempt: Option<Instant>,
 }
 
 struct Attached {
@@ -59,12 +59,14 @@ impl Sockets {
     }
 
     /// Attaches or detaches the cgroup socket programs, which balance this host's own connections, as `clients`
-    /// requires. A failure is logged and retried later.
+    /// requires. A failure is logged and retried later. `self.reason` is set to why the programs are not attached, or
+    /// are limited.
     pub(crate) fn apply(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
         let has_changed = self.wanted.as_ref() != Some(clients);
-        let is_missing = self.attached.is_none() && clients.whose != LocalClients::None;
+        let clients_to_balance = &clients.whose;
+        let is_missing = self.attached.is_none() && *clients_to_balance != LocalClients::None;
         let must_retry =
-            is_missing && self.tried.is_none_or(|tried| tried.elapsed() >= RETRY_INTERVAL);
+            is_missing && self.last_attempt.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL);
         if !has_changed && !must_retry {
             return;
         }
@@ -72,9 +74,9 @@ impl Sockets {
         let old_cgroup = self.cgroup().map(Path::to_owned);
         let old_reason = self.reason.take();
         self.wanted = Some(clients.clone());
-        self.tried = Some(Instant::now());
+        self.last_attempt = Some(Instant::now());
 
-        if clients.whose == LocalClients::None {
+        if *clients_to_balance == LocalClients::None {
             self.detach();
             remove_all_cgroup_links(pins);
             self.reason = Some("localClients: none".to_owned());
@@ -119,7 +121,7 @@ impl Sockets {
             match wanted_cgroup.and_then(|cgroup| Attached::new(object, pins, &cgroup)) {
                 Ok(attached) => {
                     self.attached = Some(attached);
-                    // Return the memory that loading the programs has used to the operating system.
+                    // Loading the programs has left freed heap memory behind. Give it back to the operating system.
                     memory::return_freed();
                 }
                 Err(reason) => {
@@ -130,8 +132,10 @@ impl Sockets {
             }
         }
 
-        // To balance only the host's own processes, the programs must know the cookie of its network namespace.
-        if clients.whose == LocalClients::Host && network_namespace().is_none() {
+        // The programs recognise the host's own processes by the cookie of its network namespace. `network_namespace`
+        // returns that cookie, if the kernel has one.
+        let balances_only_host = clients.whose == LocalClients::Host;
+        if balances_only_host && network_namespace().is_none() {
             self.reason = Some(
                 "this kernel has no network namespace cookies (added in Linux 5.14): clients \
                  in the initial namespace are balanced, even if the agent runs in another"
@@ -249,6 +253,8 @@ fn remove_all_cgroup_links(pins: Option<&Pins>) {
 fn remove_other_cgroup_links(pins: Option<&Pins>, kept_cgroup_id: Option<u64>) {
     let Some(pins) = pins else { return };
 
+    // The reverse order first detaches the programs that redirect sockets to a backend. Those that hide the redirection
+    // from the application go last.
     for program in PROGRAMS.iter().rev() {
         for pin in pins.other_socket_links(program, kept_cgroup_id) {
             if let Err(error) = std::fs::remove_file(&pin) {

@@ -204,7 +204,7 @@ pub(crate) struct MapTemplate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Length {
     /// All arrays have the same length.
-    One,
+    Fixed,
     /// Lengths may vary (`BPF_F_INNER_MAP`).
     Any,
 }
@@ -322,10 +322,11 @@ pub(crate) fn update_link(pin: &Path, program: BorrowedFd<'_>) -> Result<(), Sys
     Ok(())
 }
 
-/// The ids of the programs at an interface's TCX hook, in the order in which they run. aya's query opens each
-/// program, which needs `CAP_SYS_ADMIN`.
+/// Lists the ids of the programs at an interface's TCX hook, in the order in which they run.
+///
+/// Unlike aya's query, this does not open the programs, and so works without `CAP_SYS_ADMIN`.
 pub(crate) fn tcx_programs(ifindex: u32, ingress: bool) -> io::Result<Vec<u32>> {
-    /// `union bpf_attr` for `BPF_PROG_QUERY`. The kernel writes its last field whatever length it is given.
+    /// `union bpf_attr` for `BPF_PROG_QUERY`.
     #[repr(C)]
     #[derive(Default)]
     struct Query {
@@ -334,7 +335,8 @@ pub(crate) fn tcx_programs(ifindex: u32, ingress: bool) -> io::Result<Vec<u32>> 
         flags: [u32; 2],
         ids: u64,
         count: u32,
-        rest: [u32; 9],
+        /// Unused, but must be present: the kernel writes to the last field even if it is given a shorter struct.
+        remaining_fields: [u32; 9],
     }
     const TCX_INGRESS: u32 = 46;
     const TCX_EGRESS: u32 = 47;

@@ -59,12 +59,13 @@ impl Transfer {
         new: &NewDataPlane<'_>,
         name: &'static str,
     ) -> Result<Option<Self>, TakeoverError> {
-        let Some(old_elements) = old.layout.maps.get(name) else { return Ok(None) };
-        let new_elements = new.layout.maps.get(name).ok_or(TakeoverError::Untyped(name))?;
+        // A layout has the key and value types of each map. A map without BTF is missing from it, and so "untyped".
+        let Some(old_types) = old.layout.maps.get(name) else { return Ok(None) };
+        let new_types = new.layout.maps.get(name).ok_or(TakeoverError::Untyped(name))?;
 
         let from = RawMap::open_pinned(&old.pins.map(name), name)?;
         let to = RawMap::open_pinned(&new.pins.maps().join(name), name)?;
-        let conversion = Conversion::new((old_elements, sizes(&from)), (new_elements, sizes(&to)))
+        let conversion = Conversion::new((old_types, sizes(&from)), (new_types, sizes(&to)))
             .map_err(|why| TakeoverError::Conversion { map: name, why })?;
 
         let copied =
@@ -284,10 +285,11 @@ fn repin_table(
         None => sys::map_by_id(map_id).map_err(|_| TakeoverError::Table(frontend_id))?,
     };
 
-    // The new directory usually has no pin for this frontend yet. If it has, the table gets a temporary pin, which then
-    // replaces that one.
-    let is_first_table = true;
-    let has_temporary_pin = new_pins.pin_new_table(frontend_id, table.as_fd(), is_first_table);
+    // Try the final pin name first, because it is usually free. If it is taken, `pin_new_table` uses a temporary name
+    // and returns true. That pin then replaces the existing one.
+    let tries_final_name_first = true;
+    let has_temporary_pin =
+        new_pins.pin_new_table(frontend_id, table.as_fd(), tries_final_name_first);
     if has_temporary_pin {
         new_pins.commit_temporary_pin(frontend_id);
     }

@@ -198,8 +198,8 @@ fn read_old_data_planes(leftovers: &[Leftover]) -> Result<Vec<OldDataPlane<'_>>,
     Ok(data_planes)
 }
 
-/// Copies the old data planes' flows to the new maps in `object`, and sets the flag that warns the new programs of
-/// missing flows. The old programs keep writing flows, so the returned transfers must be run again after the switch.
+/// Copies the old data planes' flows to the new maps in `object`. The old programs keep adding flows, so the caller
+/// must run the returned transfers again after switching to the new programs.
 fn start_copying_flows(
     object: &mut Object,
     old_data_planes: &[OldDataPlane<'_>],
@@ -208,9 +208,13 @@ fn start_copying_flows(
     grow_flow_tables(&object.maps.flow_tables, old_data_planes)?;
     let mut transfers = flow_transfers(old_data_planes, new)?;
 
-    // The first round copies everything and is slow. The second catches up with the changes of that time.
+    // The first round copies everything, and is slow.
     copy_round(&mut transfers)?;
+
+    // Tell the new programs that flows may be missing from their maps. They do not run yet.
     set_migrating(object, true)?;
+
+    // The second round copies what has changed during the first. It comes last, so that little changes after it.
     copy_round(&mut transfers)?;
     Ok(transfers)
 }
@@ -272,10 +276,11 @@ fn load_ingress(
 /// Copies the configuration maps from a previous agent's data plane to the new one. Only agents write them, so one copy
 /// suffices.
 fn copy_config(old: &OldDataPlane<'_>, new: &NewDataPlane<'_>) -> Result<(), TakeoverError> {
-    // The programs do write `DIRECT_FLOWS`, but a connection that this copy misses is recorded again by its next
-    // packet.
+    // `DIRECT_FLOWS` is no configuration, because the programs write it. One copy suffices for it too: a connection
+    // that the copy misses is recorded again by its next packet.
     for name in CONFIG_MAPS.into_iter().chain(["DIRECT_FLOWS"]) {
         if let Some(mut transfer) = Transfer::new(old, new, name)? {
+            // The first round of a transfer copies all entries.
             transfer.round()?;
         }
     }
