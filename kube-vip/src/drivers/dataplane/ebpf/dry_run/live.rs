@@ -107,16 +107,16 @@ impl Live {
         Ok(here.is_some_and(|here| [here.v4, here.v6].contains(&address)))
     }
 
-    /// Repeats the programs' choice of a backend for a new flow, from the running agent's maps: hashes the flow to a
-    /// slot of its frontend's Maglev table, and reads that slot, unless a session affinity entry overrides it. Returns
-    /// `None` if the flow matches no frontend.
+    /// Returns the backend that the programs would choose for a new flow, according to the running agent's maps. Like
+    /// them, it hashes the flow to a slot of its frontend's Maglev table, and reads that slot, unless a session
+    /// affinity entry overrides it. Returns `None` if the flow matches no frontend.
     pub fn chosen(&self, flow: &Flow) -> Result<Option<TableLookup>, SysError> {
         let Some(frontend) = self.frontend(flow)? else { return Ok(None) };
-        let Some(slot) = slot_index(&frontend, flow) else { return Ok(None) };
+        let Some(index) = slot_index(&frontend, flow) else { return Ok(None) };
 
         let affinity = self.affinity(&frontend, flow.client.ip())?;
         // The table is in the pool that frontends share, or else in a map of its own.
-        let pooled_slot = self.pooled_slot(frontend.id, slot)?;
+        let pooled_slot = self.pooled_slot(frontend.id, index)?;
         let table_map_id = self.table_map_id(&frontend)?;
 
         let backend = if let Some(affinity) = affinity {
@@ -124,11 +124,17 @@ impl Live {
         } else if let Some(pooled_slot) = pooled_slot {
             self.backend_in(pooled_slot)?
         } else if let Some(table_map_id) = table_map_id {
-            self.backend_in_table_map(frontend.id, table_map_id, slot)?
+            self.backend_in_table_map(frontend.id, table_map_id, index)?
         } else {
             None
         };
-        Ok(Some(TableLookup { slot, slots: frontend.slots, backend, stays: affinity.is_some() }))
+        let is_chosen_by_affinity = affinity.is_some();
+        Ok(Some(TableLookup {
+            slot: index,
+            slots: frontend.slots,
+            backend,
+            stays: is_chosen_by_affinity,
+        }))
     }
 
     /// Looks up the frontend to which `flow` is addressed.
@@ -158,8 +164,9 @@ impl Live {
         sys::inner_id(self.map(outer_name)?.as_fd(), outer_name, frontend.id)
     }
 
-    /// Reads a slot of the Maglev table of frontend `id` from the table pool, which stores many tables in shared maps
-    /// (chunks), one per cell. Returns `None` if the table is not in the pool.
+    /// Reads a slot of the Maglev table of frontend `id` from the table pool. Returns `None` if the table is not there.
+    ///
+    /// The pool consists of eBPF arrays, called chunks. Each array element, called a cell, holds one table.
     fn pooled_slot(&self, id: u32, slot: u32) -> Result<Option<Slot>, SysError> {
         // `POOL_CELLS` holds the cell plus one, so that 0 means none.
         let cell_plus_one: u32 = self.get("POOL_CELLS", &id)?.unwrap_or(0);

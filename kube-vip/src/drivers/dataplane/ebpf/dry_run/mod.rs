@@ -124,15 +124,18 @@ impl DryRun {
         let mut programs = load_copy(directory, ipv6)?;
         check_same_program(&mut programs, directory)?;
 
-        // The programs can clear the address filter, so it is copied instead of shared.
+        // `FILTER` has bitmaps of the addresses that the programs handle. They clear it when they consider the agent
+        // dead, so the dry run gets a copy of its own.
         let live_filter = RawMap::open_pinned(&directory.join(FILTER), FILTER)?;
         let own_filter = RawMap::of(maps::owned_fd(&programs, FILTER)?, FILTER)?;
         live_filter.read(|keys, values| own_filter.write(keys, values))?;
 
         Ok(Self {
+            // Reads the running agent's pinned maps.
             live: Live::at(directory),
             flow_state: FlowState::of(directory, &programs, ipv6)?,
             stats: maps::take_typed(&mut programs, "STATS")?,
+            // The counters' values after the previous run.
             counted: BTreeMap::new(),
             programs,
         })
@@ -232,11 +235,13 @@ fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
     Ok(object::load_xdp_alone(&mut loader, ipv6)?)
 }
 
-/// Fails if the agent whose maps are pinned in `directory` runs other eBPF programs than this binary contains.
+/// Fails with [`DryRunError::Other`] ("other programs") if the agent whose maps are pinned in `directory` was built
+/// with different eBPF programs than this binary.
 fn check_same_program(programs: &mut Ebpf, directory: &Path) -> Result<(), DryRunError> {
     let own = object::xdp(programs)?.info().map_err(DryRunError::Run)?;
 
-    // The live program is pinned only if XDP chaining is supported.
+    // Compare the tags, which are the kernel's hashes of the instructions. The live program is pinned only if XDP
+    // chaining is supported, so also compare the fingerprint that the agent has recorded, if any.
     let live = ProgramInfo::from_pin(directory.join(PROGRAM));
     let has_other_tag = live.is_ok_and(|live| live.tag() != own.tag());
 

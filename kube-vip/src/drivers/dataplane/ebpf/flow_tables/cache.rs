@@ -38,13 +38,16 @@ impl FlowCache {
     }
 
     /// Adapts the flow cache to the IPv4 flow table behind it, which has room for `table_size` flows and holds
-    /// `stored_flows`. Creates or removes the cache as needed, and discards the open connections that it has cached.
+    /// `stored_flows`. Creates or removes the cache as needed. Also discards the cached open connections, in case a
+    /// race has kept the copy of one that has ended.
     ///
     /// The cache is controlled by two hash seeds. A new seed invalidates the entries that were stored under the old
     /// one. The seed for handshakes is 0 if there is no cache, and that for open connections is 0 while the cache is
     /// paused.
     pub(super) fn renew(&self, table_size: u32, stored_flows: u32) -> Result<(), SysError> {
-        let is_stopped = lock(&self.is_stopped);
+        // This lock serialises all changes of the seeds. Its value is true once the agent is exiting, and the cache
+        // then stays paused.
+        let is_agent_exiting = lock(&self.is_stopped);
         let mut seeds = self.seeds()?;
 
         let has_cache = seeds.handshakes != 0;
@@ -59,7 +62,7 @@ impl FlowCache {
         // Packets of cached connections never touch the LRU flow table, so it would evict those first. Pause the cache
         // before the table is full.
         let has_room = stored_flows < table_size / 4 * 3;
-        seeds.connections = if has_room && !*is_stopped { random_seed() } else { PAUSED };
+        seeds.connections = if has_room && !*is_agent_exiting { random_seed() } else { PAUSED };
         self.set_seeds(seeds)
     }
 

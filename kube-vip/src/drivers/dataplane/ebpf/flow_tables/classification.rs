@@ -225,6 +225,9 @@ fn class_of_nat_flow(flow: &Flow, state: u16, last_used: u32, now: u32) -> Class
 
     let is_established = state & nat::ESTABLISHED != 0;
     let is_connection = !flow.is_udp();
+
+    // An idle connection counts as open for as long as it would with kube-proxy. That is longer than the timeout of
+    // `nat::is_idle`, so the second branch takes all other established connections.
     if is_established && is_connection && idle_seconds <= CONNTRACK_TIMEOUT {
         Class::Connection
     } else if nat::is_idle(last_used, now, state, is_connection) {

@@ -51,7 +51,7 @@ impl Timeouts {
     }
 
     /// The timeout for a TCP connection with these record flags, which show the sides that have closed it.
-    fn for_connection(self, flags: u16) -> u32 {
+    fn timeout_seconds(self, flags: u16) -> u32 {
         if flags & UNACKNOWLEDGED != 0 {
             self.unacknowledged
         } else if flags & (CLIENT_DONE | BACKEND_DONE) != 0 {
@@ -66,8 +66,9 @@ impl Timeouts {
     /// A few bits of the flags count that time in steps, each a fixed fraction of the connection's timeout. The eBPF
     /// programs clear the count whenever a segment arrives.
     fn advance(self, flags: u16, interval: Interval) -> u16 {
-        // Steps end at the multiples of their length, so that many short intervals add up.
-        let step_seconds = self.for_connection(flags).div_ceil(STEPS_PER_TIMEOUT).max(1);
+        // Count the step boundaries that the interval crosses. Dividing its length would round every short interval to
+        // 0.
+        let step_seconds = self.timeout_seconds(flags).div_ceil(STEPS_PER_TIMEOUT).max(1);
         let passed_steps =
             (interval.to / step_seconds).saturating_sub(interval.from / step_seconds);
         let idle_steps = match counted_idle_steps(flags) {

@@ -327,16 +327,19 @@ impl FlowTables {
         Ok(())
     }
 
-    /// Makes room in a group's tables for `incoming` flows and for those that will begin soon: removes unneeded
-    /// records, and grows the tables that are too small. Then renews the group's budget, the number of flows that the
-    /// programs may add before the next check. Returns the number of flows that the tables must hold.
+    /// Makes room in a group of related flow tables, for `incoming` flows and for those that will begin soon. It
+    /// removes unneeded records, and grows the tables that are too small. Returns the number of flows that they must
+    /// hold.
+    ///
+    /// It also renews the group's budget, the number of flows that the programs may add before the next check. `load`
+    /// carries the group's measurements from one check to the next.
     fn make_room(&self, group: Group, incoming: u32, load: &mut Load) -> Result<u32, SysError> {
         let limits = lock(&self.limits).clone();
         let pins = lock(&self.pins).clone();
 
         let usable_entries = self.usable_entries_at_full_size(group, &limits);
         // The sweep may miss the flows that begin while it runs, so the budget must count from before it.
-        let count_before_sweep = self.new_flow_counter(group)?.count;
+        let count_before_sweep = self.read_new_flow_counter(group)?.count;
         let stored_flows = self.sweep_and_count(group, usable_entries, load)?;
 
         let demand = self.measure_demand(group, stored_flows, load)?.plus_incoming(incoming);
@@ -346,6 +349,7 @@ impl FlowTables {
         let before_copy = || self.renew_budget(group, &limits, count_before_sweep, demand);
         grow_tables(&growing, pins.as_deref(), before_copy)?;
 
+        // Log one line for the whole group, and none if the tables have grown without any flows.
         if demand.total() > 0
             && let Some((table, entries)) = growing.first()
         {
@@ -386,11 +390,12 @@ impl FlowTables {
         growing
     }
 
-    /// Adapts the flow cache to the IPv4 flow table, which holds `flows`. Only the first failure is logged.
-    fn renew_cache(&self, flows: u32) {
+    /// Creates, removes or resets the cache in front of the IPv4 flow table, depending on the table's size and on the
+    /// number of flows in it. Only the first failure is logged.
+    fn renew_cache(&self, flow_count: u32) {
         static WARNING: Once = Once::new();
 
-        if let Err(error) = self.cache.renew(self.established::<V4>().max_entries(), flows) {
+        if let Err(error) = self.cache.renew(self.established::<V4>().max_entries(), flow_count) {
             WARNING.call_once(|| {
                 warn!(
                     error = %chain(&error),
@@ -403,6 +408,8 @@ impl FlowTables {
     /// Removes the records that a group's tables no longer need, and returns the number of flows that remain. Also
     /// updates the counts of open and of evicted flows. `usable_entries` is the number of records that fit without
     /// evictions, or `None` while the tables can grow.
+    ///
+    /// `load` carries the group's measurements from one sweep to the next. Returns 0 for a group that is not counted.
     fn sweep_and_count(
         &self,
         group: Group,
@@ -418,7 +425,8 @@ impl FlowTables {
             // Strays are the flows that peers have reported.
             Group::Strays4 => self.sweep_strays::<V4>()?,
             Group::Strays6 => self.sweep_strays::<V6>()?,
-            // These groups are not swept. Only `CLIENTS` is counted, and only while it can grow.
+            // These groups are not swept. The count of `CLIENTS` only decides on its growth, so it is skipped at full
+            // size.
             Group::Clients if can_still_grow => return self.main_table(group).current().count(),
             Group::Clients | Group::Rates | Group::Fragments => return Ok(0),
         };
@@ -450,15 +458,17 @@ impl FlowTables {
         usable_entries: Option<u32>,
         load: &mut Load,
     ) -> Result<Count, SysError> {
+        // Age the idle connections first, so that the sweep finds those that have timed out.
         self.advance_idle_time::<V>(&mut load.idle_until)?;
 
         let flows = LocalFlows::<V>::new(self)?;
-        let count_before_sweep = self.new_flow_counter(V::FLOWS)?.count;
+        let count_before_sweep = self.read_new_flow_counter(V::FLOWS)?.count;
         let swept = self.sweeper.sweep(&flows, usable_entries, &mut load.eviction_detector)?;
 
         // Reply records beyond the expected number suggest orphans, which have lost their flow. Flows that began during
         // the sweep have reply records too.
-        let begun_during_sweep = flows_since(&self.new_flow_counter(V::FLOWS)?, count_before_sweep);
+        let begun_during_sweep =
+            flows_since(&self.read_new_flow_counter(V::FLOWS)?, count_before_sweep);
         let expected_replies = swept.stored.saturating_add(begun_during_sweep);
         let stored_replies = flows.sweep_replies(expected_replies)?;
 
@@ -479,7 +489,9 @@ impl FlowTables {
         const MIN_INTERVAL: u32 = 5;
 
         let now = self.sweeper.now()?;
-        let interval = Interval { from: *counted_until.get_or_insert(now), to: now };
+        // The first call only starts the clock.
+        let from = *counted_until.get_or_insert(now);
+        let interval = Interval { from, to: now };
         if now.saturating_sub(interval.from) < MIN_INTERVAL {
             return Ok(());
         }
@@ -489,17 +501,22 @@ impl FlowTables {
             return Ok(());
         }
 
-        // Beside a service proxy such as kube-proxy, connections last as long as conntrack keeps the proxy's.
+        // If the host runs a service proxy such as kube-proxy, use its conntrack timeouts. An idle connection then
+        // lasts equally long, whether the proxy or this balancer handles it.
         let has_service_proxy = self.has_service_proxy.load(Ordering::Relaxed);
         let timeouts = if has_service_proxy { Timeouts::of_conntrack() } else { Timeouts::DEFAULT };
         idle::add_idle_time::<V>(self.established::<V>(), timeouts, interval)
     }
 
-    /// Sweeps the table of strays, the flows that peers have reported as their own: removes the expired records of UDP
-    /// sessions, and counts the rest. Only UDP sessions count as `open`.
+    /// Removes the expired UDP records from the table of strays, and counts the remaining records. A stray says on
+    /// which peer a flow lives.
+    ///
+    /// The result's `open` counts only UDP sessions, because it serves to limit their share of the table.
     fn sweep_strays<V: Version>(&self) -> Result<Count, SysError> {
         let now = self.sweeper.now()?;
         let mut count = Count::default();
+
+        // One pass over the table both lists the expired records and counts the others.
         let expired = self.strays::<V>().filter(|key: &V::Tuple, stray: &Stray| {
             let is_udp = flow::<V>(key).is_udp();
             let has_expired = is_udp && now.saturating_sub(stray.since) > UDP_STRAY_LIFETIME;
@@ -516,7 +533,8 @@ impl FlowTables {
         Ok(count)
     }
 
-    /// Counts established flows that a full table has evicted, and logs a warning unless one is still current.
+    /// Counts established flows that a full table has evicted. Logs a warning, unless there was another eviction within
+    /// the last [`EVICTION_WARNING`].
     fn record_evictions(&self, group: Group, flows: u64) {
         // The key under `limits` in the configuration that the operator should raise.
         let limit = if matches!(group, Group::Nat4 | Group::Nat6) { "nat" } else { "flows" };
@@ -529,8 +547,8 @@ impl FlowTables {
         evictions.last = Some((Instant::now(), limit));
     }
 
-    /// Returns the number of flows for which a group needs room: the `stored` ones, and an estimate of those that began
-    /// recently. Records this check in `load`, from which the estimate is derived.
+    /// Returns the number of flows for which a group of related flow tables needs room: the `stored` ones, and an
+    /// estimate of those that began recently. Records this check in `load`, from which the estimate is derived.
     ///
     /// The estimate is [`Demand::OVERRUN`] if new flows have exhausted the group's budget, the number that the programs
     /// may accept between two checks.
@@ -542,28 +560,29 @@ impl FlowTables {
     ) -> Result<Demand, SysError> {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
-        let counter = self.new_flow_counter(group)?;
+        let counter = self.read_new_flow_counter(group)?;
         let demand = load.record_check(&counter, stored);
 
-        // Despite its name, `is_limited` says which flows use up the budget.
-        let is_budget_enforced = budget.is_limited != COUNTS_NOTHING;
-        // The counter wraps, and `beyond` is `None` until it has reached the given value.
-        let has_reached_limit = counter.beyond(budget.limit).is_some();
+        // `is_limited` is no boolean. It selects which flows use up the budget.
+        let counting_mode = budget.is_limited;
+        let is_budget_enforced = counting_mode != COUNTS_NOTHING;
+        let flows_over_limit: Option<u32> = counter.beyond(budget.limit);
+        let has_reached_limit = flows_over_limit.is_some();
         if is_budget_enforced && has_reached_limit {
             return Ok(Demand { recent: Demand::OVERRUN, ..demand });
         }
         Ok(demand)
     }
 
-    fn new_flow_counter(&self, group: Group) -> Result<NewFlows, SysError> {
+    fn read_new_flow_counter(&self, group: Group) -> Result<NewFlows, SysError> {
         Ok(sys::lookup(self.new_flows.as_fd(), "NEW_FLOWS", &(group as u32))?.unwrap_or_default())
     }
 
     /// Renews a group's budget, which is the number of flows that may begin before the agent must make room again: by
     /// growing a table, or, once all have their full size, by sweeping out old records.
     ///
-    /// `count_before_sweep` is the value that the programs' counter of new flows had when the last sweep began. That
-    /// sweep has left `demand.stored` flows.
+    /// `count_before_sweep` is the value that the programs' counter of new flows had when the last sweep began.
+    /// `demand` has the flows that need room: those that the sweep has left (`stored`), and the recently begun ones.
     fn renew_budget(
         &self,
         group: Group,
@@ -576,6 +595,8 @@ impl FlowTables {
         for table in self.tables(group) {
             if can_grow(group, table, limits) {
                 let capacity = table.capacity();
+
+                // The number of flows for which this table needs room.
                 let flows = demand.for_table(group, table.spec, capacity);
                 growable_tables.push((capacity, flows));
                 half_open_can_grow |= sizes::is_half_open(group, table.spec);
@@ -590,8 +611,8 @@ impl FlowTables {
             return self.renew_budget_until_sweep(group, count_before_sweep, demand.stored);
         };
 
-        // Once the half-open table has its full size, count a flow only when its handshake completes. A SYN flood then
-        // uses no budget, which is right because it has no table left to enlarge.
+        // Once the half-open table has its full size, count a flow only when its handshake completes. A SYN flood fills
+        // only that table, so a check could not make more room for it.
         let has_half_open_table = matches!(group, Group::Flows4 | Group::Flows6);
         let counting_mode =
             if has_half_open_table && !half_open_can_grow { COUNTS_CONFIRMED } else { COUNTS_NEW };
@@ -610,20 +631,23 @@ impl FlowTables {
         counting_mode: u32,
     ) -> Result<(), SysError> {
         let remaining = remaining_room(capacity, flows);
-        // A check reads whole tables, so it is put off until they could need to grow, and for a minimum of new flows.
+        // A check reads whole tables, so it should be rare. The next one is due when the tables could need to grow, but
+        // not before a minimum number of new flows.
         let until_growth = sizes::max_load(capacity).saturating_sub(flows);
         let min_flows_between_checks = capacity / CHECKS_PER_CAPACITY;
         let until_check = until_growth.max(min_flows_between_checks);
 
         // When their counter of new flows reaches `threshold`, the programs wake the agent. At `limit`, they accept no
-        // further flows. Despite its name, `is_limited` holds the counting mode. Without any room, nothing is counted,
-        // so that no flow is refused.
-        let count = self.new_flow_counter(group)?.count;
+        // further flows. A limit of zero flows would refuse all, so in that case the budget is not enforced.
+        let count = self.read_new_flow_counter(group)?.count;
         let budget = Budget {
             threshold: count.wrapping_add(until_check.min(remaining)),
             limit: count.wrapping_add(remaining),
+            // This field is no boolean, but the counting mode.
             is_limited: if remaining > 0 { counting_mode } else { COUNTS_NOTHING },
         };
+
+        // The agent inserts flows too, such as those that peers report. The programs do not count those.
         let agent_allowance = min_flows_between_checks;
         self.set_budget(group, budget, agent_allowance)
     }
@@ -636,10 +660,11 @@ impl FlowTables {
         count: u32,
         flows: u32,
     ) -> Result<(), SysError> {
-        /// More flows than begin between two checks, yet few enough for a comparison of wrapping counts.
+        /// A limit that is never reached between two checks. It is not `u32::MAX`, because the counter wraps.
         const UNREACHABLE: u32 = u32::MAX / 4;
 
         let counting_mode = match group {
+            // Local flows enter the main table only once their handshake is confirmed, but NAT flows at once.
             Group::Flows4 | Group::Flows6 => COUNTS_CONFIRMED,
             Group::Nat4 | Group::Nat6 => COUNTS_NEW,
             // The agent does not free room in the other tables, so their budget is unlimited.
@@ -652,20 +677,24 @@ impl FlowTables {
 
         // A table that is nearly full even after a sweep holds established flows, whose clients and backends may be
         // long gone. New flows then get no limit, and the kernel evicts the oldest records for them.
-        let is_nearly_full = room <= capacity / (2 * CHECKS_PER_CAPACITY);
+        let min_room = capacity / (2 * CHECKS_PER_CAPACITY);
+        let is_nearly_full = room <= min_room;
         let until_limit = if is_nearly_full { UNREACHABLE } else { room };
 
-        // The next check is due when a third of the room is used, or, in a nearly full table, at a fixed interval.
-        let fixed_interval = (capacity / CHECKS_PER_CAPACITY).max(1);
-        let until_check = if is_nearly_full { fixed_interval } else { room / 3 };
+        // The next check is due when a third of the room is used, or, in a nearly full table, after a fixed number of
+        // new flows.
+        let flows_per_check = (capacity / CHECKS_PER_CAPACITY).max(1);
+        let until_check = if is_nearly_full { flows_per_check } else { room / 3 };
 
-        // At `threshold`, the programs wake the agent. At `limit`, they accept no further flows. Despite its name,
-        // `is_limited` holds the counting mode, which says which flows use up the budget.
+        // At `threshold`, the programs wake the agent. At `limit`, they accept no further flows.
         let budget = Budget {
             threshold: count.wrapping_add(until_check),
             limit: count.wrapping_add(until_limit),
+            // This field is no boolean, but selects which flows use up the budget.
             is_limited: counting_mode,
         };
+
+        // The agent inserts flows too, such as those that peers report. The programs do not count those.
         let agent_allowance = until_check;
         self.set_budget(group, budget, agent_allowance)
     }

@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 100;
 
 /// The monitor adds no flows itself, so its checks reserve no room for any.
-const NO_INCOMING_FLOWS: u32 = 0;
+const NO_FLOWS_ADDED_BY_AGENT: u32 = 0;
 
 /// Stops the thread on drop, after any growth in progress.
 pub(crate) struct Monitor(Option<(PipeWriter, JoinHandle<()>)>);
@@ -123,7 +123,7 @@ fn check_reported_groups<'scope>(
         let Some(group_index) = sys::read::<u32>(&report) else { continue };
         let Some(&group) = Group::ALL.get(group_index as usize) else { continue };
 
-        let check = move || tables.check_and_resize(group, NO_INCOMING_FLOWS);
+        let check = move || tables.check_and_resize(group, NO_FLOWS_ADDED_BY_AGENT);
         if thread::Builder::new().spawn_scoped(scope, check).is_err() {
             check();
         }
@@ -132,6 +132,6 @@ fn check_reported_groups<'scope>(
 
 fn check_all_groups(tables: &FlowTables) {
     for group in Group::ALL {
-        tables.check_and_resize(group, NO_INCOMING_FLOWS);
+        tables.check_and_resize(group, NO_FLOWS_ADDED_BY_AGENT);
     }
 }

@@ -48,11 +48,11 @@ impl LowLoadPeriod {
 }
 
 impl FlowTables {
-    /// Shrinks a group's tables once they have been too large for their `flows` for a minute. `low_load` tracks that
-    /// period between calls.
+    /// Shrinks a group of related flow tables once they have been too large for their `flows` for a minute. `low_load`
+    /// tracks that period between calls.
     ///
-    /// Returns true if shrinking was attempted. That restricts how many new flows the programs accept, so the caller
-    /// must then renew this budget.
+    /// Returns true if shrinking was attempted. That lowers the number of new flows that the programs accept, so the
+    /// caller must then raise it again.
     pub(super) fn shrink_after_low_load(
         &self,
         group: Group,
@@ -65,33 +65,37 @@ impl FlowTables {
         }
 
         if low_load.is_none() {
+            // Remember the records that never time out, to see at the end of the period which of them are unused.
             *low_load = Some(LowLoadPeriod::begin(self.table_without_expiry(group))?);
         }
-        let Some(ended_period) = low_load.take_if(|period| period.since.elapsed() >= LIFETIME)
+        let period_length = LIFETIME;
+        let Some(ended_period) = low_load.take_if(|period| period.since.elapsed() >= period_length)
         else {
             return Ok(false);
         };
 
         // A flood leaves records that never time out. Remove those that have not changed during the whole period.
         self.remove_abandoned_records(group, &ended_period)?;
-        let stored_flows = self.most_stored_flows(group)?;
+        let stored_flows = self.flows_in_fullest_table(group)?;
         self.shrink(group, flows.max(stored_flows))?;
         Ok(true)
     }
 
-    /// Shrinks the tables that are too large for `flows`, unless a new burst has filled them meanwhile.
+    /// Shrinks those of a group of related flow tables that are too large for `flows`, unless a new burst has filled
+    /// them meanwhile.
     fn shrink(&self, group: Group, flows: u32) -> Result<(), SysError> {
         let shrinking = self.oversized_tables(group, flows);
         let capacities =
             shrinking.iter().map(|(table, new_entries)| new_entries / table.spec.entries_per_flow);
         let Some(new_capacity) = capacities.min() else { return Ok(()) };
 
-        // Lower the programs' budget of new flows first, so that no more begin than the smaller maps can take.
-        // `max_flows` is the load at which those would have to grow again.
+        // First limit the new flows that the programs accept (their budget) to what the smaller maps can take.
+        // `max_flows` is the load at which those would have to grow again. With `COUNTS_NEW`, a flow counts from its
+        // first packet.
         let max_flows = sizes::max_load(new_capacity);
         self.renew_budget_until_growth(group, new_capacity, max_flows, COUNTS_NEW)?;
         // A burst may have come just before the budget was lowered.
-        if self.most_stored_flows(group)? > max_flows {
+        if self.flows_in_fullest_table(group)? > max_flows {
             return Ok(());
         }
 
@@ -120,8 +124,11 @@ impl FlowTables {
         let mut tables = Vec::new();
         for table in self.tables(group) {
             let needed = sizes::entries(group, table.spec, &limits, flows.saturating_mul(HEADROOM));
-            let full_size = sizes::full_size(group, table.spec, &limits);
-            if needed < table.max_entries().min(full_size) {
+
+            // `needed` never exceeds the configured maximum. A table above that maximum shrinks only if the load is
+            // low, and not merely because of its size.
+            let max_size = sizes::full_size(group, table.spec, &limits);
+            if needed < table.max_entries().min(max_size) {
                 tables.push((table, needed));
             }
         }
@@ -129,7 +136,7 @@ impl FlowTables {
     }
 
     /// The most flows that one of the group's tables holds.
-    fn most_stored_flows(&self, group: Group) -> Result<u32, SysError> {
+    fn flows_in_fullest_table(&self, group: Group) -> Result<u32, SysError> {
         let mut flows = 0;
         for table in self.tables(group) {
             flows = flows.max(table.current().count()? / table.spec.entries_per_flow);

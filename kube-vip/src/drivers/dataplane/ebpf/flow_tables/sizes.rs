@@ -21,7 +21,7 @@ const MAX_UNCONFIRMED: u32 = SMALL_CAPACITY / 4;
 const HALF_OPEN_SHARE: u32 = 3;
 
 /// Clients of rate-limited frontends.
-const RATES: u32 = 16384;
+const MAX_RATE_LIMITED_CLIENTS: u32 = 16384;
 
 /// The memory that justifies the default `limits.flows` once more. Full tables take a fifth of it.
 const MEMORY_PER_FACTOR: u64 = 256 << 20;
@@ -42,6 +42,8 @@ pub(crate) struct Spec {
 
 /// The eBPF maps in a group of flow tables, each with the number of entries that one flow takes in it. A table that
 /// holds both directions of a flow needs two.
+///
+/// The programs reach each table through an array of maps, named `<table>_REF`, so that it can be replaced.
 pub(crate) fn tables(group: Group) -> &'static [Spec] {
     macro_rules! specs {
         ($($name:literal: $entries:literal),+) => {
@@ -49,10 +51,12 @@ pub(crate) fn tables(group: Group) -> &'static [Spec] {
         };
     }
     match group {
+        // Flows to local backends: the established ones, their replies, and the half-open ones.
         Group::Flows4 => specs!("FLOWS4": 1, "REVERSE4": 1, "HALF4": 2),
         Group::Flows6 => specs!("FLOWS6": 1, "REVERSE6": 1, "HALF6": 2),
         Group::Nat4 => specs!("NAT4": 2),
         Group::Nat6 => specs!("NAT6": 2),
+        // Flows that live on a peer.
         Group::Strays4 => specs!("STRAYS4": 1),
         Group::Strays6 => specs!("STRAYS6": 1),
         Group::Clients => specs!("CLIENTS": 1),
@@ -89,7 +93,7 @@ pub(crate) fn full_size(group: Group, spec: Spec, limits: &Limits) -> u32 {
     entries(group, spec, limits, u32::MAX)
 }
 
-/// The most flows that the configuration allows in the table `spec`.
+/// The most flows that the configuration allows in the table `spec`. Strays are records of flows that live on a peer.
 fn max_capacity(group: Group, spec: Spec, limits: &Limits) -> u32 {
     if is_half_open(group, spec) {
         return limits.half_open;
@@ -100,7 +104,7 @@ fn max_capacity(group: Group, spec: Spec, limits: &Limits) -> u32 {
             max_flows(limits)
         }
         Group::Nat4 | Group::Nat6 => limits.nat,
-        Group::Rates => RATES,
+        Group::Rates => MAX_RATE_LIMITED_CLIENTS,
         Group::Fragments => FRAGMENTS as u32,
     }
 }
@@ -140,16 +144,17 @@ impl Demand {
 
     /// The number of flows for which the table `spec` needs room, given its present `capacity`.
     ///
-    /// Most tables need room for all stored or recently begun flows. But recent flows may be a SYN flood, which never
-    /// reaches the tables of established flows, so there they count only up to [`MAX_UNCONFIRMED`]. The table of
-    /// half-open flows has a rule of its own.
+    /// Most tables need room for all stored or recently begun flows. But recent flows may be a SYN flood. The tables of
+    /// established flows therefore get room for at most [`MAX_UNCONFIRMED`] recent ones. The table of half-open flows
+    /// has a rule of its own.
     pub(super) fn for_table(self, group: Group, spec: Spec, capacity: u32) -> u32 {
         if is_half_open(group, spec) {
             return self.for_half_open_table();
         }
 
         let holds_only_established_flows = matches!(group, Group::Flows4 | Group::Flows6);
-        // If flows begin faster than the agent can follow and this table is half full, they are real connections.
+        // `OVERRUN` means that flows begin faster than the agent can follow. If this table is half full too, they are
+        // no SYN flood, because only completed handshakes are stored.
         let is_burst_of_connections = self.recent == Self::OVERRUN && self.stored > capacity / 2;
         if !holds_only_established_flows || is_burst_of_connections {
             return self.total();
@@ -174,15 +179,16 @@ pub(super) fn is_half_open(group: Group, spec: Spec) -> bool {
     matches!(group, Group::Flows4 | Group::Flows6) && spec.entries_per_flow == 2
 }
 
-/// The most established flows that a table may hold. That is at least the configured limit. Tables that grow on demand
-/// may hold more if the host has enough memory: up to four times the configured or the default limit, whichever is
-/// lower.
+/// The most established flows that a table may hold: the configured limit, or more if the table grows on demand and the
+/// host has enough memory.
 pub(super) fn max_flows(limits: &Limits) -> u32 {
     static MEMORY_FACTOR: LazyLock<u32> = LazyLock::new(|| memory_factor(Path::new("/")));
     if !limits.grows {
         return limits.flows;
     }
 
+    // The factor is 1, 2 or 4. It says how often the memory suffices for the default limit, so it is not applied to a
+    // higher one.
     let base_limit = limits.flows.min(Limits::default().flows);
     let limit_by_memory = base_limit * *MEMORY_FACTOR;
     limits.flows.max(limit_by_memory)

@@ -81,45 +81,46 @@ impl Sweeper {
         usable_entries: Option<u32>,
         eviction_detector: &mut EvictionDetector,
     ) -> Result<Count, SysError> {
-        let has_full_size = usable_entries.is_some();
-        let Scan { mut counts, removable, all_fingerprints, connection_fingerprints } =
-            self.scan(table, has_full_size)?;
+        let cannot_grow = usable_entries.is_some();
+        let Scan {
+            counts: mut records_by_class,
+            removable,
+            all_fingerprints,
+            connection_fingerprints,
+        } = self.scan(table, cannot_grow)?;
         let usable_entries = usable_entries.unwrap_or(u32::MAX);
 
         // The kernel evicts silently. In a full table, the established flows that have vanished count as evicted.
-        let is_full = counts.total() > usable_entries;
+        let is_overfull = records_by_class.total() > usable_entries;
         let evicted_by_kernel =
-            if is_full { eviction_detector.count_missing(all_fingerprints) } else { 0 };
+            if is_overfull { eviction_detector.count_missing(all_fingerprints) } else { 0 };
 
-        // The established flows are all TCP and SCTP connections, and the UDP sessions that are not removed here.
+        // Collect the established flows for the next sweep. They are all TCP and SCTP connections, and the surviving
+        // UDP sessions, which `remove_least_valuable` appends.
         let mut established_fingerprints = connection_fingerprints;
         let removed_sessions = remove_least_valuable(
             table,
             removable,
             usable_entries,
-            &mut counts,
+            &mut records_by_class,
             &mut established_fingerprints,
         )?;
         eviction_detector.set_established(established_fingerprints);
 
         let entries_per_flow = table.flow_table().spec.entries_per_flow;
         Ok(Count {
-            stored: counts.total() / entries_per_flow,
-            open: counts.open() / entries_per_flow,
+            stored: records_by_class.total() / entries_per_flow,
+            open: records_by_class.open() / entries_per_flow,
             evicted: (evicted_by_kernel + removed_sessions).div_ceil(entries_per_flow.into()),
         })
     }
 
     /// Reads a flow table once, counts its records by class, and lists those that may be removed.
     ///
-    /// While the table can grow, only expired records may be removed. Once it `has_full_size`, all records may, except
+    /// While the table can grow, only expired records may be removed. Once it `cannot_grow`, all records may, except
     /// those of established TCP and SCTP connections. The fingerprints of all flows are then collected too, to detect
     /// evictions by the kernel.
-    fn scan<S: ClassifiedTable>(
-        &self,
-        table: &S,
-        has_full_size: bool,
-    ) -> Result<Scan<S>, SysError> {
+    fn scan<S: ClassifiedTable>(&self, table: &S, cannot_grow: bool) -> Result<Scan<S>, SysError> {
         let mut scan = Scan {
             counts: ClassCounts::default(),
             removable: Vec::new(),
@@ -137,7 +138,7 @@ impl Sweeper {
                 let Classification { flow, last_used, .. } = classification;
 
                 scan.counts.add(class);
-                let is_only_counted = !has_full_size && class != Class::Expired;
+                let is_only_counted = !cannot_grow && class != Class::Expired;
                 if is_only_counted {
                     continue;
                 }

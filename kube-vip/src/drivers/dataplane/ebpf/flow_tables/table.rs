@@ -185,7 +185,9 @@ impl FlowTable {
     pub(super) fn begin_resize(&self, entries: u32, pins: Option<&Path>) -> Result<(), SysError> {
         let what = self.spec.name;
         let template = MapTemplate::of(self.current().map().as_fd(), what)?;
-        let map = template.create(entries, sys::Length::One)?;
+
+        // `Length` concerns only arrays. A hash map of any size fits into the outer map without a flag.
+        let map = template.create(entries, sys::Length::Fixed)?;
 
         if let Some(pins) = pins {
             let error = |source| SysError { call: "BPF_OBJ_PIN", what, source };

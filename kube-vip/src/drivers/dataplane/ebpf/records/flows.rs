@@ -32,7 +32,8 @@ pub(super) fn visit_open<V: Version>(
                 let flow = flow::<V>(key);
                 let server = V::address(endpoint);
                 // The service proxy's flows are recorded with the VIP as their backend. So are the flows that our own
-                // netfilter rules translate, but those are marked `UNTRANSLATED`.
+                // netfilter rules translate. Those have the flag `UNTRANSLATED`, which means "not by the eBPF
+                // programs".
                 let is_proxied = server == flow.vip && V::flags(endpoint) & UNTRANSLATED == 0;
                 each(Recorded { flow, since }, is_proxied);
             }
@@ -52,16 +53,17 @@ pub(super) fn get<V: Version>(
     Ok(Some((flow::<V>(key), server, since)))
 }
 
-/// Visits each flow whose backend is known, with that backend and its timestamp.
+/// Calls `each(flow, backend, timestamp)` for each flow whose backend is known. The timestamp is the record's own: a
+/// start time or the time of a packet, depending on the flow's protocol and state.
 pub(super) fn visit_with_backend<V: Version>(
     map: &FlowTable,
-    servers: &Servers<'_>,
+    backend_lookup: &Servers<'_>,
     each: &mut impl FnMut(&Flow, SocketAddr, u32),
 ) -> Result<(), SysError> {
     map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
-        for (key, endpoint) in keys.iter().zip(values) {
-            if let Some((server, stamp)) = servers.of::<V>(endpoint) {
-                each(&flow::<V>(key), server, stamp);
+        for (key, record) in keys.iter().zip(values) {
+            if let Some((backend, stamp)) = backend_lookup.of::<V>(record) {
+                each(&flow::<V>(key), backend, stamp);
             }
         }
     })
@@ -96,7 +98,8 @@ pub(super) fn put_strays<'a, V: Version>(
             conflicts.local_start.is_some_and(|local_start| is_newer(since, local_start));
         if supersedes_local_flow {
             tables.established::<V>().remove(&key)?;
-            // The flow cache may still have a copy of the removed flow.
+            // The flow cache may still have a copy of the removed flow. Pausing invalidates the cached connections, and
+            // the next check of the flow tables resumes the cache.
             tables.cache.pause()?;
         }
         keys.push(key);
@@ -107,9 +110,10 @@ pub(super) fn put_strays<'a, V: Version>(
     Ok(newer_known_flows)
 }
 
-/// Stores a "stray", a record that leads a reported flow's packets to the peer `node`, but only if the flow is not
-/// known here or on another peer. Otherwise stores nothing, and returns [`Put::Kept`], together with the known flow if
-/// that is newer than the report.
+/// Stores a "stray": a record that redirects the packets of the `reported` flow to the peer `node`. This is for reports
+/// that the caller cannot verify, so they never replace a flow on this host or on another peer.
+///
+/// If there is such a flow, returns [`Put::Kept`] ("not stored"), together with that flow if it is newer.
 pub(super) fn offer_stray<V: Version>(
     tables: &FlowTables,
     reported: &Recorded,
@@ -125,14 +129,15 @@ pub(super) fn offer_stray<V: Version>(
         return Ok((Put::Kept, newer));
     }
 
-    // This report could not be verified. With the start time 0 (unknown), it never wins against another host's report.
+    // With the start time 0 (unknown), this record never wins against another host's report.
     tables.strays::<V>().update(&key, &Stray { node, since: 0 })?;
     Ok((Put::Written, None))
 }
 
-/// Stores a "stray", a record that leads a UDP session's packets to the peer `node`. If `ends_local_flow`, also removes
-/// a flow with the same key on this host. If the table has no room, it is kept as it is, and the result is
-/// [`Put::Kept`].
+/// Stores a "stray": a record that redirects a UDP session's packets to the peer `node`. If `ends_local_flow`, also
+/// removes a flow with the same key on this host.
+///
+/// If the table of strays has no room, changes nothing and returns [`Put::Kept`] ("not stored").
 pub(super) fn put_udp_stray<V: Version>(
     tables: &FlowTables,
     flow: &Flow,
@@ -220,14 +225,16 @@ impl ConflictingStartTimes {
     }
 }
 
-/// Looks up when the flows with this key began on hosts other than the peer `node`: on this host, and on another peer
-/// that has reported one.
+/// Looks for flows that conflict with the one that the peer `node` has reported under `key`. Returns the start time of
+/// such a flow on this host, and of one that another peer has reported.
 fn conflicting_start_times<V: Version>(
     tables: &FlowTables,
     key: &V::Tuple,
     node: u32,
 ) -> Result<ConflictingStartTimes, SysError> {
     let endpoint = tables.established::<V>().lookup::<_, V::Endpoint>(key)?;
+
+    // The table of strays holds the flows that peers have reported.
     let peer_report = tables.strays::<V>().lookup::<_, Stray>(key)?;
 
     let local_start = endpoint.and_then(|endpoint| V::start_time_if_open(&endpoint));

@@ -125,22 +125,27 @@ macro_rules! version {
                 }
             }
 
+            /// Decodes a value of the NAT map. A flow has one such entry for each of its two directions.
             fn direction(nat: &$nat) -> Direction {
                 Direction {
                     source: $socket_of(nat.source.into(), nat.source_port),
                     destination: $socket_of(nat.destination.into(), nat.destination_port),
                     backend: nat.backend,
+                    // The time of the last packet.
                     seen: nat.seen,
                     ifindex: nat.ifindex,
+                    // The MAC addresses for the next hop.
                     link: nat.link,
                     state: nat.state,
                     flags: nat.flags,
                 }
             }
 
+            /// Encodes one direction of a NAT flow as a value of the NAT map.
             fn nat(direction: &Direction) -> $nat {
                 // The tuple only serves to convert the addresses to the octets of this IP version.
-                let ends = Self::tuple(direction.source, direction.destination, 0);
+                let unused_protocol = 0;
+                let ends = Self::tuple(direction.source, direction.destination, unused_protocol);
                 $nat {
                     source: ends.source,
                     destination: ends.destination,

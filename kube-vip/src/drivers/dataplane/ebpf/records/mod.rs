@@ -233,8 +233,9 @@ impl Records {
         }
     }
 
-    /// Calls `each(flow, backend, timestamp)` for the flows to local backends if `to_local_backends`, and otherwise for
-    /// the NAT flows. An unknown timestamp is 0.
+    /// Iterates over one kind of flows, and calls `each(flow, backend, timestamp)`. An unknown timestamp is 0.
+    ///
+    /// If `to_local_backends`, these are the flows to this host's backends. Otherwise they are the NAT flows.
     pub fn visits(
         &self,
         to_local_backends: bool,
@@ -246,6 +247,7 @@ impl Records {
             return flows::visit_with_backend::<V6>(self.table(Group::Flows6), &servers, &mut each);
         }
 
+        // Iterate over the NAT flows, which come in batches.
         self.translations(|batch| {
             for translation in &batch {
                 each(&translation.flow, translation.server, translation.seen);
@@ -277,11 +279,11 @@ impl Records {
         Ok(newer)
     }
 
-    /// Stores a "stray", a record that leads a flow's packets to the peer at index `node` of `NODES`. Use this instead
-    /// of [`put_strays`](Self::put_strays) if it is uncertain that the peer may have the flow: it never replaces
-    /// another host's flow.
+    /// Stores a "stray": a record that redirects a flow's packets to the peer at index `node` of `NODES`. Unlike
+    /// [`put_strays`](Self::put_strays), it never replaces another host's flow. Use it for unverified reports.
     ///
-    /// Returns whether the record was written, and the conflicting known flow if that is newer than the report.
+    /// Returns [`Put::Written`] if the record was stored. Otherwise returns [`Put::Kept`], together with the
+    /// conflicting flow if that is newer than the report.
     pub fn offer_stray(
         &self,
         reported: &Recorded,

@@ -15,16 +15,16 @@ pub(super) fn get<V: Version>(
     map: &FlowTable,
     key: &V::Tuple,
 ) -> Result<Option<Translation>, SysError> {
-    let Some(direction) = lookup::<V>(map, key)? else { return Ok(None) };
-    if direction.flags & REPLY == 0 {
-        return assemble::<V>(map, key, &direction);
+    let Some(entry) = lookup::<V>(map, key)? else { return Ok(None) };
+    if entry.flags & REPLY == 0 {
+        return join_with_reply_entry::<V>(map, key, &entry);
     }
 
     // A reply is rewritten to go from the VIP to the client. Reversed, that is the forward key.
     let (.., protocol) = V::parts(key);
-    let forward_key = V::tuple(direction.destination, direction.source, protocol);
+    let forward_key = V::tuple(entry.destination, entry.source, protocol);
     let Some(forward) = lookup::<V>(map, &forward_key)? else { return Ok(None) };
-    assemble::<V>(map, &forward_key, &forward)
+    join_with_reply_entry::<V>(map, &forward_key, &forward)
 }
 
 fn lookup<V: Version>(map: &FlowTable, key: &V::Tuple) -> Result<Option<Direction>, SysError> {
@@ -34,7 +34,7 @@ fn lookup<V: Version>(map: &FlowTable, key: &V::Tuple) -> Result<Option<Directio
 
 /// Assembles both directions of a flow from its client-to-backend entry. `None` for any other entry, for a flow whose
 /// NAT source is not the VIP, and for one that has lost its reply entry.
-fn assemble<V: Version>(
+fn join_with_reply_entry<V: Version>(
     map: &FlowTable,
     key: &V::Tuple,
     forward: &Direction,
@@ -65,9 +65,10 @@ fn assemble<V: Version>(
     }))
 }
 
-/// Passes the NAT flows to `each` in batches, until `each` returns false. That clears `wants_more`, so that a call for
-/// the other IP version passes nothing either. A flow that cannot be read is skipped, and the last such error is
-/// returned at the end.
+/// Passes the NAT flows to `each` in batches, while `wants_more` is true. Each result of `each` is stored in
+/// `wants_more`, which the caller shares between its IPv4 and IPv6 calls.
+///
+/// A flow that cannot be read is skipped, and the last such error is returned at the end.
 pub(super) fn visit_batches<V: Version>(
     map: &FlowTable,
     wants_more: &mut bool,
@@ -81,7 +82,8 @@ pub(super) fn visit_batches<V: Version>(
 
         let mut batch = Vec::new();
         for (key, nat) in keys.iter().zip(values) {
-            match assemble::<V>(map, key, &V::direction(nat)) {
+            // A flow has two entries. Only its forward entry yields a translation, so each flow is passed once.
+            match join_with_reply_entry::<V>(map, key, &V::direction(nat)) {
                 Ok(translation) => batch.extend(translation),
                 Err(error) => result = Err(error),
             }

@@ -41,21 +41,26 @@ impl VipInputs {
         *self == Self { vips: self.vips.clone(), ..other.clone() }
     }
 
-    /// Translates the plan of the VIP at `address` into the flags of its entry in the eBPF map `VIPS`. `held` means
-    /// that the address is assigned on this host. With [`VIRTUAL`], the programs handle its ARP, neighbour discovery
-    /// and resets instead of the kernel.
+    /// Translates the plan of the VIP at `address` into the flags of its entry in the eBPF map `VIPS`.
+    ///
+    /// `held` means that the address is assigned to an interface of this host. A `host_address` is a host's own fixed
+    /// address, which never moves. With [`VIRTUAL`], the programs handle ARP, neighbour discovery and resets instead of
+    /// the kernel.
     fn flags(&self, address: IpAddr, vip: &plan::Vip) -> u32 {
-        // As in Go kube-vip, the kernel handles a routed VIP that is configured locally.
+        // As in Go kube-vip, the kernel handles a routed VIP that is held.
         let is_left_to_kernel = vip.host_address || (vip.routed && vip.held);
         let mut flags = flag_if(VIRTUAL, !is_left_to_kernel)
             | flag_if(ROUTED, vip.routed)
             | flag_if(HELD, vip.held)
+            // Only the balanced ports are reachable.
             | flag_if(GUARDED, vip.guarded)
             | flag_if(VIRTUAL_MAC, vip.has_virtual_mac)
             | flag_if(EGRESS, vip.egress)
+            // Only the interface with the address may answer for it.
             | flag_if(CONFINED, vip.is_confined);
 
-        // These further flags let packets through to the service proxy, such as kube-proxy.
+        // These further flags let packets through to the service proxy, such as kube-proxy. They apply only if the
+        // VIP's packets are meant to arrive here.
         if (vip.held || vip.routed)
             && let Some(proxy_flags) = self.proxy_flags.get(&address)
         {
@@ -120,9 +125,11 @@ const STALE_RATIO: usize = 16;
 pub(super) const FORCE_FILTER_REBUILD: usize = usize::MAX;
 
 impl MapSync {
-    /// Adds and updates entries in the eBPF map `VIPS`, after setting their bits in the bitmaps of `FILTER`. Removes
-    /// nothing. `changed_vips` lists the addresses whose plan may differ. The addresses of `local_backends` get entries
-    /// too.
+    /// Adds and updates entries in the eBPF map `VIPS`. Removes nothing. `changed_vips` lists the addresses whose plan
+    /// may differ. The addresses of `local_backends` get entries too.
+    ///
+    /// The programs look an address up only if its bit is set in the bitmaps of `FILTER`, so those are written first.
+    /// They also cover the node addresses that NAT uses as its source.
     ///
     /// Returns the number of written entries, and the addresses that the caller must pass to
     /// [`remove_vips`](Self::remove_vips) later.
@@ -151,11 +158,12 @@ impl MapSync {
         } else {
             let old_and_new_entries = self.vips.iter().chain(&updates);
             self.write_filters(maps, &old_and_new_entries, desired)?;
-            // These bitmaps still have the unwanted addresses, so `remove_vips` must rebuild them.
-            self.stale_bits = FORCE_FILTER_REBUILD;
+            // These bitmaps still have the unwanted addresses, so `remove_vips` must rebuild them. This count exceeds
+            // any threshold for that.
+            self.stale_filter_addresses = FORCE_FILTER_REBUILD;
         }
 
-        self.applied_vips = Some(inputs);
+        self.applied_vip_inputs = Some(inputs);
         let written = self.write_vips(maps, updates)?;
         Ok((written, unwanted))
     }
@@ -181,7 +189,8 @@ impl MapSync {
         if !planned_vips.is_empty() || !new_backends.is_empty() {
             extend_filters(maps, &planned_vips, new_backends)?;
         }
-        self.stale_bits = self.stale_bits.saturating_add(removed_vips.len());
+        self.stale_filter_addresses =
+            self.stale_filter_addresses.saturating_add(removed_vips.len());
         Ok(())
     }
 
@@ -211,7 +220,11 @@ impl MapSync {
         // copy of `VIPS` is then unreliable, so even entries that seem unchanged must be written.
         if self.has_lost_filters(maps) {
             Scope::Rewrite
-        } else if self.applied_vips.as_ref().is_some_and(|old| old.equals_apart_from_vips(inputs)) {
+        } else if self
+            .applied_vip_inputs
+            .as_ref()
+            .is_some_and(|old| old.equals_apart_from_vips(inputs))
+        {
             Scope::Incremental
         } else {
             // An input that affects every entry may have changed, so all are compared, and written if they differ.
@@ -237,11 +250,11 @@ impl MapSync {
         VipChanges { updates: BTreeMap::from_iter(updates), unwanted }
     }
 
-    /// Adds the new frontends that the service proxy can serve to the bitmap of local backends. The egress program
-    /// examines only replies whose source is in that bitmap.
+    /// Makes the egress program examine the service proxy's replies at the new frontends that the proxy can serve. It
+    /// examines only replies whose source is in the bitmap of local backends, so the frontends are added there.
     ///
-    /// A peer without a route to a client sends the client's flow back to this host, which leaves it to the proxy. The
-    /// proxy replies from the frontend's address, and the egress program must see that reply to confirm the flow.
+    /// The proxy gets a flow if the backend's node has no route to the client. That flow's record stays half-open
+    /// unless the egress program sees a reply, whose source is the frontend's address.
     pub(super) fn watch_proxy_replies(
         &self,
         maps: &mut Maps,
@@ -312,11 +325,12 @@ impl MapSync {
             self.vips.remove(address);
         }
 
+        // `add_vips` has already counted the removed addresses in `stale_filter_addresses`.
         let is_small = self.vips.len() < ALWAYS_REBUILD_BELOW;
-        let is_stale = self.stale_bits > self.vips.len() / STALE_RATIO;
+        let is_stale = self.stale_filter_addresses > self.vips.len() / STALE_RATIO;
         if is_small || is_stale {
             self.write_filters(maps, &self.vips.iter(), desired)?;
-            self.stale_bits = 0;
+            self.stale_filter_addresses = 0;
         }
         Ok(())
     }
@@ -326,10 +340,12 @@ impl MapSync {
         VipInputs {
             vips: desired.vips.clone(),
             owners: self.owners(desired),
+            // Whether hosts that are unknown here may own VIPs.
             unlisted_owners: desired.unlisted_owners,
             node_addresses: own_addresses(desired),
             nat_sources: self.nat_sources.iter().copied().collect(),
             probe_port: desired.probe_port,
+            // For each address, the flags that let its packets through to the service proxy.
             proxy_flags: proxy_flags(desired),
         }
     }
@@ -350,13 +366,16 @@ impl MapSync {
     fn vip_entry(&self, address: IpAddr, inputs: &VipInputs) -> Option<Vip> {
         let is_node_address = inputs.node_addresses.contains(&address);
         let is_backend_address = self.has_local_backend_at(address);
+
+        // `OWN` marks this node's own address, and `SERVED` one at which a local backend listens.
         let local_flags = flag_if(OWN, is_node_address) | flag_if(SERVED, is_backend_address);
 
         let Some(planned) = inputs.vips.get(&address) else {
             if local_flags == 0 {
                 return None;
             }
-            // The address is no VIP, so it has no lease and no owner. `HELD` passes unbalanced packets to the kernel.
+            // The address is no VIP, so it has no lease and no owner. `HELD` says that it is assigned to this host, so
+            // the programs pass its other traffic to the kernel.
             return Some(Vip { flags: HELD | local_flags, lease: NO_LEASE, owner: UNKNOWN_OWNER });
         };
 
@@ -472,16 +491,20 @@ fn extend_filters(
     vips: &[IpAddr],
     local_backends: &[TransportAddr],
 ) -> Result<(), SyncError> {
+    // `ADDRESSES` has every address that the programs handle in any way.
     let mut addresses = read_filter(maps, filter::ADDRESSES)?;
     set_address_bits(&mut addresses, vips);
     set_address_bits(&mut addresses, local_backends.iter().map(|(ip, ..)| ip));
     write_filter(maps, filter::ADDRESSES, &addresses)?;
 
+    // `TRANSPORT` has the destinations whose TCP and UDP packets are examined. A backend is listed with its port, so
+    // that other servers at its address stay fast.
     let mut transport = read_filter(maps, filter::TRANSPORT)?;
     set_address_bits(&mut transport, vips);
     set_port_bits(&mut transport, local_backends);
     write_filter(maps, filter::TRANSPORT, &transport)?;
 
+    // `BACKENDS` has the sources whose replies the egress program examines.
     let mut backends = read_filter(maps, filter::BACKENDS)?;
     set_port_bits(&mut backends, local_backends);
     write_filter(maps, filter::BACKENDS, &backends)

@@ -51,12 +51,12 @@ pub(super) struct Adoption {
 impl Adoption {
     /// Adopts the connections that the service proxy (such as kube-proxy) already has at `new_ports`: gives them flow
     /// records that leave their packets to the proxy. Remembers in `self.ports_with_connections` which ports had any.
-    /// Call this before their tables are built.
+    /// Call this before building those ports' Maglev tables.
     ///
     /// `last_owned` lists the VIPs that this node had before the agent started.
     pub(super) fn begin(
         &mut self,
-        tables: &FlowTables,
+        flow_tables: &FlowTables,
         desired: &DataPlane,
         new_ports: impl Iterator<Item = TransportAddr>,
         recently_deleted: &DeletedPorts,
@@ -67,15 +67,18 @@ impl Adoption {
         if !has_service_proxy(desired) {
             return Ok(());
         }
+
+        // Just after the start, clients still send to this node for those VIPs, so their UDP sessions are adopted too.
         self.last_owned = if is_starting { last_owned.clone() } else { LastOwned::default() };
 
+        // Reading all of conntrack is slow, and so gets a limited time in each period.
         let now = Instant::now();
-        self.renew_budget(now);
+        self.renew_time_budget(now);
 
         // A port is likely to have connections if it predates this agent, or was deleted and is now added again.
         let ports =
             self.ports_to_examine(new_ports, |port| is_starting || recently_deleted.contains(port));
-        self.ports_with_connections = self.adopt(tables, desired, &ports)?;
+        self.ports_with_connections = self.adopt(flow_tables, desired, &ports)?;
 
         // Only the slow reads of the whole conntrack table count against the time budget.
         if needs_full_read(&ports) {
@@ -84,20 +87,21 @@ impl Adoption {
         Ok(())
     }
 
-    /// Selects those of `new_ports` for which conntrack is searched for connections of the service proxy: all TCP
-    /// ports, and the others if they are likely to have any. Selects fewer if the time budget for that is spent.
+    /// Selects the `new_ports` at which to look for the service proxy's connections in conntrack. A TCP port is always
+    /// selected, and any other port only if it `likely_has_connections`. Fewer are selected once the time budget is
+    /// spent.
     fn ports_to_examine(
         &self,
         new_ports: impl Iterator<Item = TransportAddr>,
         likely_has_connections: impl Fn(&TransportAddr) -> bool,
     ) -> BTreeSet<TransportAddr> {
-        // Other UDP ports are skipped, because their conntrack entries may lead to a deleted Service's Pods.
+        // UDP needs this caution, because old conntrack entries may lead to a deleted Service's Pods.
         let mut ports: BTreeSet<_> = new_ports
             .filter(|port| likely_has_connections(port) || matches!(port, (_, _, Protocol::Tcp)))
             .collect();
 
         // For many ports, the whole conntrack table is read, which is slow. Once the time budget for that is spent,
-        // only the promising ports are examined.
+        // a port is examined only if it likely has connections, or had some in the last full read.
         let is_budget_spent = self.time_spent >= BUDGET;
         if needs_full_read(&ports) && is_budget_spent {
             ports.retain(|port| {
@@ -108,7 +112,7 @@ impl Adoption {
     }
 
     /// Resets the time spent on reading conntrack if a new [`BUDGET_PERIOD`] has begun.
-    fn renew_budget(&mut self, now: Instant) {
+    fn renew_time_budget(&mut self, now: Instant) {
         if self.period_start.is_none_or(|start| now > start + BUDGET_PERIOD) {
             self.period_start = Some(now);
             self.time_spent = Duration::ZERO;

@@ -106,8 +106,10 @@ impl MapSync {
     }
 
     /// Adds entries to `AFFINITIES` for the clients with session affinity that the new Maglev tables would send to
-    /// another backend. Returns the wanted entries of all frontends whose entries were outdated. Pass those to
-    /// [`remove_affinities`](Self::remove_affinities) once the tables are installed.
+    /// another backend.
+    ///
+    /// Returns the complete new set of entries for each frontend that needed an update. Once the tables are installed,
+    /// pass them to [`retain_affinities`](Self::retain_affinities), which removes those frontends' other entries.
     pub(super) fn add_affinities(
         &mut self,
         maps: &mut Maps,
@@ -118,12 +120,15 @@ impl MapSync {
 
         // Scan the flow maps first, so that the entries cover the most recent clients too.
         let sessions = &self.affinities.sessions;
+
+        // `look` scans the flow maps, so that the entries cover the most recent clients too.
         if sessions.has_outdated_entries()
             && let Err(error) = sessions.look()
         {
             warn!(%error, "failed to scan the flow maps; recent clients may lose session affinity");
         }
 
+        // Compute the new entries of the frontends whose present ones are outdated.
         let wanted_entries = sessions.take_outdated_entries();
         for entries in &wanted_entries {
             if let Err(error) = self.write_affinities(maps, entries) {
@@ -145,9 +150,11 @@ impl MapSync {
             return Ok(());
         }
 
+        // Look up or allocate the frontend's id. It depends on the port and on the size of its Maglev table.
         let id = self.frontend_ids.get_or_take(&(entries.port, table_size), "frontends")?;
         let entries_in_map: usize = self.affinities.written.values().map(BTreeMap::len).sum();
-        let free_entries = CLIENTS.saturating_sub(entries_in_map);
+        let map_capacity = CLIENTS;
+        let free_entries = map_capacity.saturating_sub(entries_in_map);
         let written = self.affinities.written.entry((entries.port, id)).or_default();
         let updates = entries_to_write(&entries.by_client, written, free_entries);
 
@@ -161,7 +168,7 @@ impl MapSync {
 
     /// Removes the entries of `AFFINITIES` that are not among the `wanted_entries` of their frontend. Such a client's
     /// session has ended, or the new Maglev table selects its backend anyway.
-    pub(super) fn remove_affinities(
+    pub(super) fn retain_affinities(
         &mut self,
         maps: &Maps,
         wanted_entries: Vec<Entries>,

@@ -78,12 +78,12 @@ impl MapSync {
         let mut old_tables = Vec::new();
         for (port, spec) in changed {
             self.add_references(port, spec, &mut affected);
-            if let Some(old) = self.counted_tables.insert(*port, Arc::clone(spec)) {
+            if let Some(old) = self.ref_counted_specs.insert(*port, Arc::clone(spec)) {
                 old_tables.push((*port, old));
             }
         }
         for port in gone {
-            old_tables.extend(self.counted_tables.remove_entry(port));
+            old_tables.extend(self.ref_counted_specs.remove_entry(port));
         }
         for (port, spec) in &old_tables {
             self.remove_references(port, spec, &mut affected);

@@ -90,17 +90,19 @@ impl MapSync {
         frontend: &Frontend,
         mut entries: Vec<Entry>,
     ) -> Arc<TableSpec> {
-        let previous_spec = self.counted_tables.get(port);
+        // These are the specs of the last update, whose backends are reference-counted.
+        let previous_spec = self.ref_counted_specs.get(port);
 
         // A local Pod that has just been replaced stays listed for a while with weight 0, because peers with the old
         // table still send it new flows.
         if let Some(pods) = self.retained.replaced_pods.get(port)
             && let Some(previous_spec) = previous_spec
         {
-            entries.extend(replaced_entries(previous_spec, pods));
+            entries.extend(entries_for_replaced_pods(previous_spec, pods));
         }
 
-        // To save memory, the spec shares the Service's list of backends if that matches.
+        // A Service's frontend refers to the Service's own list of backends. If that list equals `entries`, the spec
+        // shares it to save memory.
         let service_backends = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
         let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, service_backends);
 
@@ -125,18 +127,22 @@ impl MapSync {
 
         let mut entries = Vec::with_capacity(backends.len());
         for (address, backend) in backends.iter() {
-            // An unreachable backend has no path.
-            let Some(path_name) = backend.path_name() else { continue };
-            let Some(node) = self.node_id(desired, &path_name) else {
+            // The route to a backend is named after its host, alternate path or NAT next hop, and has an entry in
+            // `NODES`. An unreachable backend has none.
+            let Some(route_name) = backend.path_name() else { continue };
+            let Some(node) = self.node_id(desired, &route_name) else {
                 // The backend's node has no id yet, so the next update revisits this frontend.
                 self.incomplete_frontends.insert(*port);
                 continue;
             };
 
-            let id = self.assign_backend_id(server(protocol, *address), new)?;
+            let backend_key = server(protocol, *address);
+            let id = self.assign_backend_id(backend_key, new)?;
             entries.push(Entry {
                 address: address.ip(),
                 port: address.port(),
+                // A backend that fails its health checks is `excluded`, and its `share` is then 0 instead of its
+                // weight.
                 weight: backend.share(),
                 is_down: backend.excluded,
                 backend: id,
@@ -173,7 +179,10 @@ impl MapSync {
         let mut values = Vec::new();
         let mut changed = Vec::new();
         for AffectedBackend { server, id, ref_counts } in affected_backends {
+            // A backend without an id has been removed from the map.
             let Some(id) = *id else { continue };
+
+            // Each frontend checks health separately. A backend is down if all frontends that refer to it say so.
             let is_down = ref_counts.is_down();
             if is_down != self.down.contains(server) {
                 ids.push(id);
@@ -225,9 +234,12 @@ fn backend_entry((address, port, protocol): &TransportAddr, flags: u16) -> Backe
     }
 }
 
-/// Copies the entries of these local `pods` from the `previous` table, with weight 0 so that they get no slots. A Pod
-/// that the previous table lacks is skipped, because its backend id may have been released.
-fn replaced_entries(previous: &TableSpec, pods: &[SocketAddr]) -> Vec<Entry> {
+/// Returns table entries for local `pods` that other Pods have just replaced. Peers with the old table still send them
+/// new flows, so they must stay listed as local backends.
+///
+/// The entries are copied from the `previous` table, with weight 0 so that they get no slots. A Pod that the previous
+/// table lacks is skipped, because its backend id may have been released.
+fn entries_for_replaced_pods(previous: &TableSpec, pods: &[SocketAddr]) -> Vec<Entry> {
     let mut entries = Vec::new();
     for entry in previous.entries() {
         let address = SocketAddr::new(entry.address, entry.port);

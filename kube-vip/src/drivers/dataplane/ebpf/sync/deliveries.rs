@@ -185,15 +185,15 @@ impl MapSync {
     }
 
     /// The local backends in `spec`, as the targets of a frontend's DNAT rules; `None` if the frontend neither needs
-    /// nor has such rules. `delivery` says whether it leaves its DNAT to netfilter.
+    /// nor has such rules. `delivery` says whether netfilter does the frontend's DNAT instead of the eBPF programs.
     fn wanted_targets(
         &self,
         port: &TransportAddr,
         delivery: &Delivery,
         spec: &TableSpec,
     ) -> Option<Targets> {
-        // A port that is left to the service proxy for now still needs the rules, because a probe must pass through
-        // them before the port is taken back. Only a port that is configured to bypass the balancer needs none.
+        // A port may be left to the service proxy only for a while. The agent balances it again once a test packet gets
+        // through these rules, so it needs them too. Only a port that is configured to bypass the balancer needs none.
         let service_port = self.service_ports.get(port);
         let is_balanced =
             service_port.is_none_or(|balancer| balancer.forwarding != Forwarding::Bypass);
@@ -205,6 +205,8 @@ impl MapSync {
         let local_entries = spec.entries().filter(|entry| entry.node == THIS_NODE);
         let backends =
             local_entries.map(|entry| SocketAddr::new(entry.address, entry.port)).collect();
+
+        // Some firewalls forward only packets with kube-proxy's mark, so the rules must then set it.
         let needs_mark = service_port.is_some_and(|balancer| delivery.needs_proxy_mark(balancer));
         Some(Targets { backends, needs_mark })
     }

@@ -21,16 +21,18 @@ pub(super) struct Delta {
 }
 
 impl MapSync {
-    /// Lists the frontends that must be written or removed, by comparing `desired` with the last plan. Unless that plan
-    /// was fully applied (`was_synced`), the maps are searched for the frontends to remove instead.
+    /// Lists the frontends that must be written or removed, by comparing `desired` with the last plan. Also takes the
+    /// pending requests to rewrite frontends whose plan is unchanged.
     ///
-    /// Also takes the pending requests to rewrite frontends whose plan is unchanged, and lists those as changed.
+    /// `was_synced` is false if the last plan was not fully applied. The frontends to remove are then found by
+    /// comparing `desired` with the maps' contents.
     pub(super) fn take_delta(&mut self, desired: &DataPlane, was_synced: bool) -> Delta {
+        // A replaced Pod stays in its table for a while. These are the frontends for which that time is over.
         let expired = std::mem::take(&mut self.retained.expired);
         let mut delta = Delta { expired, ..self.compare_with_applied_plan(desired) };
 
-        // A frontend is rewritten if it may switch between eBPF and netfilter DNAT, if it lacked a backend whose node
-        // had no id, or if its table has kept replaced Pods that have `expired`.
+        // Also rewrite the frontends that may switch between eBPF and netfilter DNAT, and those that lacked a backend
+        // because its node had no id yet.
         let mut must_rewrite = self.deliveries.take_outdated(desired);
         must_rewrite.extend(&self.incomplete_frontends);
         must_rewrite.extend(&delta.expired);

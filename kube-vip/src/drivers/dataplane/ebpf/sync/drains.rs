@@ -44,6 +44,8 @@ fn add_backends_with_flows<V: Version>(
 impl Drains {
     /// Starts the drain timer of each affected backend that is `local` and gets no new flows, and cancels the timer of
     /// each that serves again. A timer that has already started is left alone.
+    ///
+    /// An entry of `started` is a timer's start time, or `None` once the timer has expired. That entry stays too.
     pub(super) fn update_timers(
         &mut self,
         local: &BTreeSet<TransportAddr>,
@@ -106,7 +108,8 @@ fn remove_flows(maps: &Maps, backends: &BTreeSet<TransportAddr>) -> Result<(), S
         backends.contains(&backend_of_reply(reply_key))
     })?;
 
-    // The flow cache may still have copies of the removed connections.
+    // The flow cache may still have copies of the removed connections. Pausing invalidates them, and the next check of
+    // the flow tables resumes the cache.
     tables.cache.pause()
 }
 

@@ -54,18 +54,19 @@ impl FarNodes {
     ) -> Result<Updates, SysError> {
         let mut new = Updates::new();
         let mut changed = Updates::new();
-        for entry in tables.iter().flat_map(|(_, table)| table.entries()) {
-            // This index fits into a slot. Any entry that the backend has stays, because another table may still need
-            // it.
-            if entry.node < FAR {
+        for member in tables.iter().flat_map(|(_, table)| table.entries()) {
+            // This index fits into a slot. If `FAR_NODES` has an older index for the backend, keep that, because
+            // another table may still need it.
+            if member.node < FAR {
                 continue;
             }
 
-            let current = self.get(entry.backend);
-            if current == 0 {
-                new.insert(entry.backend, entry.node);
-            } else if current != entry.node {
-                changed.insert(entry.backend, entry.node);
+            let stored_node = self.get(member.backend);
+            let is_missing = stored_node == 0;
+            if is_missing {
+                new.insert(member.backend, member.node);
+            } else if stored_node != member.node {
+                changed.insert(member.backend, member.node);
             }
         }
 

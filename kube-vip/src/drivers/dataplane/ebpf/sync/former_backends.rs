@@ -19,18 +19,21 @@ use crate::drivers::dataplane::ebpf::sys::SysError;
 use crate::plan::DataPlane;
 
 /// A sweep reads all flows, so it waits for this many new local backends.
-pub(super) const SWEEP_AFTER: usize = 256;
+pub(super) const NEW_BACKENDS_PER_SWEEP: usize = 256;
 
 impl MapSync {
     /// Forgets the removed local backends that have no flows, once enough backends have accumulated. Takes effect with
-    /// the next update of the eBPF map `VIPS`. `closed_port` is the port used for TCP resets, or 0.
+    /// the next update of the eBPF map `VIPS`.
+    ///
+    /// `closed_port` is a local port without a listener, to which the programs send segments to have them reset; 0 if
+    /// there is none. It is registered like a backend, and must not be forgotten.
     pub(super) fn sweep_former_backends(
         &mut self,
         maps: &Maps,
         desired: &DataPlane,
         closed_port: u16,
     ) {
-        if self.known_local_backends.len() < self.sweep_at {
+        if self.known_local_backends.len() < self.backend_count_for_next_sweep {
             return;
         }
 
@@ -39,32 +42,35 @@ impl MapSync {
             Ok(unused) => self.forget_backends(&unused),
             Err(error) => warn!(%error, "failed to read the flow maps; keeping removed backends"),
         }
-        self.sweep_at = self.known_local_backends.len() + SWEEP_AFTER;
+        self.backend_count_for_next_sweep =
+            self.known_local_backends.len() + NEW_BACKENDS_PER_SWEEP;
     }
 
-    /// The local backends that have left all frontends, and are remembered only for the sake of their open flows.
-    /// `closed_port` is the port used for TCP resets, or 0.
+    /// Lists the local backends that have left all frontends, and are remembered only for the sake of their open flows.
+    ///
+    /// `closed_port` is a local port without a listener, to which the programs send segments to have them reset; 0 if
+    /// there is none.
     fn removed_local_backends(
         &self,
         desired: &DataPlane,
         closed_port: u16,
     ) -> BTreeSet<TransportAddr> {
-        let mut removed = BTreeSet::new();
+        let mut former_backends = BTreeSet::new();
         // `drains` lists all local backends that get no new flows.
         for backend @ (address, ..) in self.drains.backends() {
             let is_removed = self.backend_ids.get(backend).is_none();
             // A backend with a VIP's address represents the service proxy, whose connections may have no flow records.
             let is_service_proxy = desired.vips.contains_key(address);
             if is_removed && !is_service_proxy {
-                removed.insert(*backend);
+                former_backends.insert(*backend);
             }
         }
 
-        // The closed port is listed like a backend, and must stay.
+        // That port is registered as a local backend of no frontend. It is still in use, so leave it out of the result.
         for port in closed_ports(desired, closed_port) {
-            removed.remove(&port);
+            former_backends.remove(&port);
         }
-        removed
+        former_backends
     }
 
     /// Forgets these removed local backends, and makes the next update compare all of the map `VIPS`, so that their
@@ -76,7 +82,7 @@ impl MapSync {
         }
 
         if !backends.is_empty() {
-            self.applied_vips = None;
+            self.applied_vip_inputs = None;
         }
     }
 }
@@ -93,9 +99,9 @@ fn backends_without_flows(
     let tables = &maps.flow_tables;
     let now = clock::seconds();
 
-    // A handshake in the flow cache, which exists only for IPv4, has just a reply record, whose key has the backend as
-    // its source. Records do not show their direction, so this pass takes every key for a reply. At worst, that keeps a
-    // backend for longer.
+    // First keep the backends of cached handshakes, which exist only for IPv4. The half-open table has only a reply
+    // record for such a handshake, whose key has the backend as its source. Records do not show their direction, so
+    // every key is treated as a reply's. At worst, that keeps a backend for longer.
     tables.half_open::<V4>().read_batches(|keys: &[Tuple4], _: &[Endpoint4]| {
         for key in keys {
             backends.remove(&backend_of_reply(key));

@@ -144,7 +144,8 @@ impl MapSync {
         mut specs: Vec<(TransportAddr, Arc<TableSpec>)>,
         running_hosts: &BTreeSet<u32>,
     ) -> Result<usize, SyncError> {
-        // Absent hosts run without an agent, or count as lost for some frontend. Forget the flows of the lost ones.
+        // A host is absent if it runs without an agent, or if a frontend has stopped waiting for it ("lost"). Remove
+        // the records that still redirect flows to lost hosts ("strays").
         let absent = AbsentNodes::new(&self.open_flows, &self.node_ids);
         absent.remove_lost_strays(&maps.flow_tables)?;
         // Hosts are "ahead" if they know Pods that this host has missed, and so may have connections to them.
@@ -155,9 +156,11 @@ impl MapSync {
             desired,
             running_hosts,
             absent: &absent,
+            // A host may have to leave the histories if one has stopped, or if the absent ones have changed.
             keeps_all_hosts: !has_host_stopped && absent == self.absent_nodes,
             hosts_ahead: &hosts_ahead,
             rehashed_frontends: self.find_rehashed_frontends(delta),
+            // The slots that have flows from before this agent's start.
             inherited_slots: self.slots_with_inherited_flows(maps)?,
         };
 
@@ -356,14 +359,17 @@ impl MapSync {
             }
         }
 
+        // Add the hosts that may have flows although the old table never named them. `carry_over` then derives the new
+        // histories, and flags the slots of `table` that have one.
         let mut table = spec.table();
-        let previous =
+        let completed_previous =
             self.complete_history(previous, &table.nodes, request, inputs, udp_hosts.as_ref());
         let histories =
-            previous.carry_over(&mut table, is_kept, |node| self.is_nat_hop(node.into()));
+            completed_previous.carry_over(&mut table, is_kept, |node| self.is_nat_hop(node.into()));
 
         // For a moment after `changed_at`, the programs drop segments of unknown connections instead of resetting them.
-        // Skip that grace period if only a lost host is removed, because its clients have waited long enough.
+        // Skip that grace period if the table only drops a host that the frontend has given up waiting for ("lost").
+        // Its clients have waited long enough. The time 0 lies far in the past.
         let skips_grace_period = is_unchanged && inputs.absent.lost.contains_key(&port);
         let changed_at = if skips_grace_period { 0 } else { clock::seconds() };
 
@@ -409,8 +415,10 @@ impl MapSync {
             && self.installed_specs.get(&request.id) == Some(request.spec)
     }
 
-    /// Whether a frontend's table must name a further peer among its slots' previous hosts, so that unknown flows are
-    /// looked for there. That concerns the "hosts ahead": peers that know Pods which this host has not heard of.
+    /// Whether a frontend's table must be rebuilt because there is a new "host ahead": a peer that knows Pods which
+    /// this host has not heard of.
+    ///
+    /// Such a peer may have flows to those Pods. The programs find them only if the slots' histories list that peer.
     fn must_add_host_to_histories(
         &self,
         request: &TableRequest<'_>,
@@ -424,32 +432,37 @@ impl MapSync {
         let has_new_list =
             new.has_hosts_for_delegated_port(port) && !old.has_hosts_for_delegated_port(port);
         let has_new_host = has_new_list || !new.get(port).is_subset(old.get(port));
-        has_new_host && self.must_try_hosts_with_unknown_pods(request, inputs)
+
+        // Not every frontend needs to search those peers. One that forwards all its packets does not.
+        has_new_host && self.must_search_hosts_ahead(request, inputs)
     }
 
-    /// The hosts that may have sessions of a UDP frontend; `None` for other protocols. These are the hosts of its known
-    /// backends, and sometimes the peers that know Pods which this host has not heard of.
+    /// The hosts that may have sessions of a UDP frontend; `None` for other protocols.
     fn udp_hosts(
         &self,
         request: &TableRequest<'_>,
         inputs: &HistoryInputs<'_>,
     ) -> Option<BTreeSet<u32>> {
+        // Start with this host and those of the backends. A backend's host counts even while it runs without an agent.
         let hosts_without_agent = &inputs.absent.without_agent;
         let mut hosts =
             self.session_hosts(inputs.desired, &request.port, request.spec, hosts_without_agent)?;
-        if self.must_try_hosts_with_unknown_pods(request, inputs) {
+
+        // Peers that are "ahead" know Pods which this host has not heard of. They are added unless this host forwards
+        // all of the frontend's packets anyway.
+        if self.must_search_hosts_ahead(request, inputs) {
             hosts.extend(inputs.hosts_ahead.get(&request.port));
         }
         Some(hosts)
     }
 
-    /// Whether this host must look for a frontend's unknown flows on the peers that know Pods which it has not heard
-    /// of.
+    /// Whether this host must look for a frontend's unknown flows on the "hosts ahead". Those are peers that know Pods
+    /// which this host has not heard of.
     ///
-    /// That is necessary if this host would otherwise keep the packets of those Pods' flows: at a port that it leaves
-    /// to its service proxy while such a peer exists, and at a Service that has a local backend. Packets for remote
-    /// backends are forwarded anyway.
-    fn must_try_hosts_with_unknown_pods(
+    /// Without that search, this host would deliver such a flow's packets locally, to the wrong place. That can happen
+    /// in two cases: if it leaves the port to its service proxy, and if the Service has a backend on this host. In all
+    /// other cases, it forwards the packets anyway.
+    fn must_search_hosts_ahead(
         &self,
         request: &TableRequest<'_>,
         inputs: &HistoryInputs<'_>,
@@ -485,12 +498,12 @@ impl MapSync {
         Ok(Some(old.rehashed(size.slots(), |node| self.is_nat_hop(node.into()))))
     }
 
-    /// Returns the `previous` Maglev table, or a substitute if there is none, with further hosts in its slots'
-    /// histories (their lists of previous hosts). These are the hosts that may have a slot's flows although the table
-    /// never pointed to them.
+    /// Adds hosts to the slot histories of the `previous` Maglev table, and returns it. A history lists the hosts that
+    /// may have a slot's flows. Some hosts may have flows although the table never pointed to them, and those are added
+    /// here.
     ///
-    /// `new_nodes` has each slot's host in the new table. `udp_hosts` lists the hosts that may have sessions, and is
-    /// `None` unless the frontend is for UDP.
+    /// `new_nodes` has each slot's host in the new table. Peers are added only to the slots that this host gets.
+    /// `udp_hosts` lists the hosts that may have sessions, and is `None` unless the frontend is for UDP.
     fn complete_history(
         &self,
         previous: Option<PreviousTable>,
@@ -503,7 +516,7 @@ impl MapSync {
         let is_recreated = previous.is_none() && self.deleted_ports.contains(&port);
 
         // Peers that consider this host dead use the table without its backends. A slot's host in that table is its
-        // standby.
+        // standby. If there is no previous table, that one stands in for it, because the peers may have used it so far.
         let standbys = spec.without_this_host().map(|others| others.nodes());
         let substitute_nodes = standbys.as_deref().unwrap_or(new_nodes);
         let mut previous = previous.unwrap_or_else(|| PreviousTable::of(substitute_nodes));
@@ -511,9 +524,9 @@ impl MapSync {
             previous.add_standbys(new_nodes, standbys);
         }
 
-        // Some peers may have connections to Pods that this host has not heard of.
+        // Peers that are "ahead" know Pods which this host has not heard of, and may have connections to them.
         let hosts_ahead = inputs.hosts_ahead.get(&port);
-        if !hosts_ahead.is_empty() && self.must_try_hosts_with_unknown_pods(request, inputs) {
+        if !hosts_ahead.is_empty() && self.must_search_hosts_ahead(request, inputs) {
             previous.add_hosts(new_nodes, hosts_ahead);
         }
 
@@ -527,6 +540,7 @@ impl MapSync {
             previous.add_this_host_to(slots);
         }
 
+        // While a host runs without its agent, and after a restart, any of these hosts may have a slot's UDP sessions.
         if let Some(udp_hosts) = udp_hosts
             && self.may_have_sessions_anywhere(id, udp_hosts, inputs.absent)
         {
@@ -558,8 +572,9 @@ impl MapSync {
         lines: &[Line],
     ) -> Result<Storage, SyncError> {
         // Default-size tables have a fixed length, and their unused lines stay empty.
-        let table = if size.is_usual() {
-            self.table_template.create(DEFAULT_TABLE_LINES, Length::One)?
+        let has_default_size = size.is_usual();
+        let table = if has_default_size {
+            self.table_template.create(DEFAULT_TABLE_LINES, Length::Fixed)?
         } else {
             self.table_template.create(lines.len() as u32, Length::Any)?
         };
@@ -567,8 +582,9 @@ impl MapSync {
         let keys: Vec<u32> = (0..lines.len() as u32).collect();
         sys::update_batch(table.as_fd(), "a table", &keys, lines)?;
 
-        let is_first = !self.has_table(id);
-        let has_temporary_pin = self.table_pins.pin_new_table(id, table.as_fd(), is_first);
+        // An installed table keeps its pin until it is replaced. Until then, its successor gets a temporary pin.
+        let is_first_table = !self.has_table(id);
+        let has_temporary_pin = self.table_pins.pin_new_table(id, table.as_fd(), is_first_table);
         Ok(Storage::Map { table, has_temporary_pin })
     }
 
@@ -760,6 +776,8 @@ impl MapSync {
 
         let is_service = self.service_ports.contains_key(port);
         let spec = self.installed_specs.get(&id);
+
+        // A spare backend is one to which a refused connection could go instead.
         let has_spare_backend = may_retry_other_backend(port, frontend, is_service)
             && spec.is_some_and(|spec| spec.has_spare_backend());
         let has_no_serving_backend =
@@ -768,13 +786,19 @@ impl MapSync {
         flag_if(CLIENT_AFFINITY, frontend.affinity == Affinity::ClientIp)
             | flag_if(AWAITS_BACKEND, has_no_serving_backend && frontend.awaits_backend())
             | flag_if(HAS_SPARE_BACKEND, has_spare_backend)
+            // Despite its name, this flag only means that unknown packets pass to the kernel.
             | flag_if(HOST_ADDRESS, is_shared_with_host)
+            // Source NAT uses the node's address instead of the VIP.
             | flag_if(FROM_NODE, frontend.from_node)
             | flag_if(RESTRICTED, frontend.sources.is_some())
+            // The sockets of Pods are left to the proxy.
             | flag_if(PROXY_SERVES_PODS, is_service && !self.options.redirects_pods)
+            // The proxy can reach all backends.
             | flag_if(PROXY_CAN_SERVE, self.proxy_can_serve(port))
             | flag_if(THROUGH_NETFILTER, self.uses_netfilter(port))
+            // The frontend remains only for its open connections.
             | flag_if(RETIRED, self.retained.retired_ports.contains(port))
+            // Without a backend, packets are dropped instead of rejected.
             | flag_if(SILENT, frontend.silent)
     }
 

@@ -17,20 +17,22 @@ pub(super) struct HostsAhead {
 }
 
 impl HostsAhead {
-    /// Translates the names of the "hosts ahead", the peers that know Pods which this host has missed, to their node
-    /// ids. Hosts without an id are skipped.
+    /// Translates the names of the "hosts ahead" to their node ids. Hosts without an id are skipped.
+    ///
+    /// A peer is ahead if it may have flows to Pods that this host has not heard of, as after a partition.
     pub(super) fn new(flows: &OpenFlows, node_ids: &Ids<String>) -> Self {
         let mut hosts = Self::default();
         for (name, lead) in &flows.ahead {
             let Some(id) = node_ids.get(name) else { continue };
             hosts.all.insert(id);
-            // This host may also have missed that peer's reports of its UDP sessions.
+            // `Unreported` means that this host was cut off, and may also lack that peer's reports of its UDP sessions.
             if *lead == Lead::Unreported {
                 hosts.unreported.insert(id);
             }
         }
 
-        // Some delegated ports, which are left to the service proxy, have a list of their own.
+        // A TCP port may be left (delegated) to the service proxy because a peer seems to have missed its changes. That
+        // peer may still have connections there, so such a port has its own list.
         for (port, names) in &flows.ahead_at_delegated_ports {
             let ids = names.iter().filter_map(|name| node_ids.get(name)).collect();
             hosts.at_delegated_ports.insert(*port, ids);

@@ -71,7 +71,7 @@ impl MapSync {
     /// changed ones. Otherwise they are all planned VIPs, and all that still have a lease index.
     pub(crate) fn changed_vips(&self, desired: &DataPlane) -> Vec<IpAddr> {
         if self.is_synced
-            && let Some(applied) = &self.applied_vips
+            && let Some(applied) = &self.applied_vip_inputs
         {
             return applied.vips.changes(&desired.vips).map(|change| *change.key).collect();
         }

@@ -124,7 +124,7 @@ pub struct MapSync {
     /// Reference counts, by backend id.
     ref_counts: Vec<RefCounts>,
     /// The tables that `ref_counts` currently counts.
-    counted_tables: BTreeMap<TransportAddr, Arc<TableSpec>>,
+    ref_counted_specs: BTreeMap<TransportAddr, Arc<TableSpec>>,
     /// The backends flagged `DOWN` in the map.
     down: BTreeSet<TransportAddr>,
     /// A change of size is a new table, so the size is part of the identity.
@@ -157,11 +157,11 @@ pub struct MapSync {
     inherited_tables: BTreeSet<u32>,
     vips: BTreeMap<IpAddr, Vip>,
     /// The inputs from which `vips` was last written.
-    applied_vips: Option<VipInputs>,
+    applied_vip_inputs: Option<VipInputs>,
     /// The node addresses that NAT uses or has used. Removed backends still reply to theirs.
     nat_sources: BTreeSet<IpAddr>,
     /// The number of addresses removed since `FILTER` was rebuilt, whose bits are still set.
-    stale_bits: usize,
+    stale_filter_addresses: usize,
     lease_indices: Ids<IpAddr>,
     /// The lease indices found in a previous agent's maps.
     inherited_lease_indices: BTreeMap<IpAddr, u32>,
@@ -169,7 +169,7 @@ pub struct MapSync {
     /// rewritten.
     known_local_backends: BTreeSet<TransportAddr>,
     /// The size of `known_local_backends` at which its unused entries are removed.
-    sweep_at: usize,
+    backend_count_for_next_sweep: usize,
     adoption: Adoption,
     proxy_pods: ProxyPods,
     deliveries: Deliveries,
@@ -246,19 +246,24 @@ impl MapSync {
     /// Querying the `TABLE` map failed.
     pub fn new(maps: &Maps, limits: &Limits) -> Result<Self, SyncError> {
         Ok(Self {
+            // Hosts and next hops.
             node_ids: Ids::new(u32::from(THIS_NODE) + 1, maps.nodes.len()),
             node_values: BTreeMap::new(),
             inherited_nodes: BTreeMap::new(),
             inherited_hops: InheritedHops::default(),
             omitted_paths: 0,
+            // The node indices that are too large for a Maglev slot.
             far_nodes: FarNodes::default(),
             peers: BTreeMap::new(),
             peer_ips: BTreeMap::new(),
-            // Id 0 means no backend.
+
+            // Backends. Id 0 means no backend.
             backend_ids: Ids::new(1, limits.backends).with_quarantine(backends::QUARANTINED_IDS),
             ref_counts: Vec::new(),
-            counted_tables: BTreeMap::new(),
+            ref_counted_specs: BTreeMap::new(),
             down: BTreeSet::new(),
+
+            // Frontends.
             frontend_ids: Ids::new(0, limits.frontends),
             frontend_entries: BTreeMap::new(),
             applied_frontends: CowMap::new(),
@@ -268,32 +273,43 @@ impl MapSync {
             source_ranges: BTreeSet::new(),
             unrouted: Unrouted::default(),
             frontend_cache: FrontendCache::default(),
+
+            // Maglev tables, and the hosts that their slots list as possibly having older flows.
             installed_specs: BTreeMap::new(),
             history_hosts: BTreeSet::new(),
             open_flows: OpenFlows::default(),
             absent_nodes: AbsentNodes::default(),
             hosts_ahead: HostsAhead::default(),
             inherited_tables: BTreeSet::new(),
+
+            // The addresses that the programs handle.
             vips: BTreeMap::new(),
-            applied_vips: None,
+            applied_vip_inputs: None,
             nat_sources: BTreeSet::new(),
-            stale_bits: 0,
+            stale_filter_addresses: 0,
             lease_indices: Ids::new(0, LEASES as u32),
             inherited_lease_indices: BTreeMap::new(),
             known_local_backends: BTreeSet::new(),
-            sweep_at: former_backends::SWEEP_AFTER,
+            backend_count_for_next_sweep: former_backends::NEW_BACKENDS_PER_SWEEP,
+
+            // Cooperation with the service proxy and with netfilter.
             adoption: Adoption::default(),
             proxy_pods: ProxyPods::new(),
             deliveries: Deliveries::default(),
+
+            // What is being removed, and the inputs that come beside the plan.
             drains: Drains::default(),
             deleted_ports: DeletedPorts::default(),
             service_ports: ServicePorts::new(),
             retained: Retained::default(),
             options: Options::default(),
+
+            // Session affinity, and the storage of the Maglev tables.
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
             pool: RwLock::new(TablePool::new(maps)?),
             table_template: MapTemplate::of(maps.table.fd().as_fd(), "TABLE")?,
+            // The cookie of this network namespace. If the kernel has none, 0 stands for the initial namespace.
             namespace: network_namespace().unwrap_or(0),
             progress: Box::new(|| {}),
         })
@@ -391,8 +407,8 @@ impl MapSync {
         self.applied_frontends = CowMap::default();
         self.frontend_snapshots = CowMap::default();
         self.ref_counts.clear();
-        self.counted_tables.clear();
-        self.applied_vips = None;
+        self.ref_counted_specs.clear();
+        self.applied_vip_inputs = None;
     }
 
     /// Completes [`apply`](Self::apply) once the programs are attached, by recording the connections that the service
@@ -414,7 +430,7 @@ impl MapSync {
     /// Shrinks the largest collections to fit their contents, after a bulk update.
     fn release_spare_memory(&mut self) {
         self.frontend_cache.pack();
-        pack(&mut self.counted_tables);
+        pack(&mut self.ref_counted_specs);
         pack(&mut self.frontend_entries);
         pack(&mut self.installed_specs);
         pack(&mut self.vips);
@@ -429,7 +445,7 @@ impl MapSync {
 
     /// Makes the next [`apply`](Self::apply) rebuild `FILTER`.
     pub(crate) fn audit(&mut self) {
-        self.stale_bits = FORCE_FILTER_REBUILD;
+        self.stale_filter_addresses = FORCE_FILTER_REBUILD;
     }
 
     /// Brings the maps up to date in three phases, so that no packet meets a missing entry: adds the new entries,
@@ -456,10 +472,15 @@ impl MapSync {
         let final_dnat_rules = self.add_dnat_rules(&delta, &specs);
         let switching_to_netfilter = self.udp_ports_switching_to_netfilter(&delta);
 
-        // Add the addresses that the programs must recognise: the VIPs and those of the local backends.
+        // At new frontends, leave the service proxy's open connections to it.
         self.adopt_proxy_connections(maps, desired, &delta)?;
+
+        // Prepare the address map: forget unused former backends, and give each VIP a slot for its ownership deadline.
         self.sweep_former_backends(maps, desired, closed_port);
         self.assign_lease_indices(changed_vips, desired)?;
+
+        // Add the addresses that the programs must recognise: the VIPs, the local backends, and the sources of the
+        // service proxy's replies.
         let destinations = self.local_destinations(desired, &specs, closed_port);
         let (written_vips, unwanted_vips) =
             self.add_vips(maps, desired, changed_vips, destinations)?;
@@ -467,11 +488,15 @@ impl MapSync {
 
         // Switch the frontends to their new tables.
         let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
+
+        // The flag "a peer runs without its agent" may be cleared only once that peer is back in the tables.
         self.clear_unattended_flag(maps, settings)?;
         self.update_snapshot_frontends(&delta);
 
         // End the UDP flows that cannot work any more, so that their next datagram starts afresh.
         udp_flows::end_flows_dropped_by_firewall(maps, &switching_to_netfilter)?;
+
+        // `unrouted` tracks the client networks to which this host has no route.
         self.unrouted.end_sessions(&maps.flow_tables, desired)?;
 
         // The remaining steps only remove unreferenced entries.
@@ -483,7 +508,10 @@ impl MapSync {
     }
 
     /// Writes the programs' global settings and returns them. Also tells the flow tables whether this host runs a
-    /// service proxy such as kube-proxy. `closed_port` is the port used for TCP resets, or 0.
+    /// service proxy such as kube-proxy.
+    ///
+    /// `closed_port` is a local port without a listener, or 0 if there is none. The programs send segments there to
+    /// make the kernel reset them.
     fn apply_settings(
         &self,
         maps: &mut Maps,
@@ -496,8 +524,8 @@ impl MapSync {
         Ok(settings)
     }
 
-    /// Records the connections that the service proxy (such as kube-proxy) already has at the frontends that are new to
-    /// the maps, so that the programs leave those connections to it.
+    /// Keeps the service proxy's open connections working at the frontends that are new to the maps. Each connection
+    /// gets a flow record that makes the programs leave it to the proxy (such as kube-proxy).
     fn adopt_proxy_connections(
         &mut self,
         maps: &Maps,
@@ -506,6 +534,9 @@ impl MapSync {
     ) -> Result<(), SysError> {
         let changed = delta.changed.iter().map(|(port, _)| *port);
         let new_ports = changed.filter(|port| !self.frontend_entries.contains_key(port));
+
+        // Two hints say where to expect such connections: the VIPs that this node owned before the agent started, and
+        // the recently deleted ports.
         let last_owned = &self.open_flows.last_owned;
         self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.deleted_ports, last_owned)
     }
@@ -520,7 +551,8 @@ impl MapSync {
     ) -> Vec<TransportAddr> {
         let mut destinations = local_backends(specs);
 
-        // At these new frontends, the service proxy still has open connections.
+        // These frontends are new. The service proxy keeps doing the DNAT for the connections that it already has
+        // there.
         destinations.extend(&self.adoption.ports_with_connections);
         for (port, _) in specs {
             if self.uses_netfilter(port) {
@@ -546,7 +578,8 @@ impl MapSync {
     /// Switches the frontends to new Maglev tables that are built from `specs`, and then cleans up after the backends
     /// that have left. Whatever a table or frontend refers to is written before it, and removed after it.
     ///
-    /// `was_synced` is false if the maps may hold a partial update. The result counts no VIPs.
+    /// `was_synced` is false if the maps may hold a partial update. Returns the numbers of changed tables and
+    /// frontends; the caller fills in that of the VIPs.
     fn update_frontends(
         &mut self,
         maps: &mut Maps,
@@ -560,14 +593,18 @@ impl MapSync {
         let moved_backends = self.far_nodes.add(maps, specs)?;
         let wanted_affinities = self.add_affinities(maps, delta, specs)?;
 
-        // If a host that the old tables may name has left or stopped, forget the UDP sessions that it has reported.
+        // `history_hosts` are the hosts that the old tables may name. If one has left or stopped, forget the UDP
+        // sessions that it has reported.
         let running_hosts = self.running_nodes(desired);
         if !was_synced || !self.history_hosts.is_subset(&running_hosts) {
             udp_flows::retain_sessions_of(maps, &running_hosts)?;
         }
 
-        // Install the tables.
+        // A frontend that moves its DNAT to netfilter must do so before its table names new backends.
         self.switch_to_netfilter(maps, delta)?;
+
+        // Install the tables. A backend that has moved gets its new node index only afterwards, because the new tables
+        // must first record its old node.
         let tables = self.update_tables(maps, desired, delta, specs.to_vec(), &running_hosts)?;
         self.far_nodes.write(maps, &moved_backends)?;
 
@@ -588,6 +625,8 @@ impl MapSync {
     /// Updates the eBPF map `FRONTENDS`, and returns the number of changed entries. New source ranges (the clients that
     /// a frontend allows) are added beforehand. Old ones are removed afterwards, as are the session affinity entries
     /// that are not in `wanted_affinities`.
+    ///
+    /// `was_synced` is false if the maps may hold a partial update.
     fn update_frontend_entries(
         &mut self,
         maps: &mut Maps,
@@ -605,9 +644,9 @@ impl MapSync {
 
         let changed_entries = self.switch_frontends(maps, delta)?;
 
-        self.remove_affinities(maps, wanted_affinities)?;
+        self.retain_affinities(maps, wanted_affinities)?;
         if let Some(wanted_ranges) = wanted_ranges {
-            self.remove_source_ranges(maps, wanted_ranges)?;
+            self.retain_source_ranges(maps, wanted_ranges)?;
         }
         Ok(changed_entries)
     }
@@ -624,27 +663,32 @@ impl MapSync {
     fn settings_flags(&self, desired: &DataPlane) -> u32 {
         let owns_vip = owns_any_vip(desired);
         // A host without a VIP applies NAT in two cases: to late packets of flows that are replicated between hosts,
-        // and to replies that arrive at its own address because that was the NAT source.
+        // and to replies that arrive at its own address because that was the NAT source, either for some frontend or
+        // for some next hop.
         let has_own_nat_source = !desired.nat_ports.is_empty() || !desired.hop_sources.is_empty();
         let applies_nat = owns_vip || desired.replicates || has_own_nat_source;
 
-        // A Kubernetes node that cannot report a failing backend to peers can exclude it only if it owns a VIP.
+        // Outlier detection excludes failing backends. A Kubernetes node that cannot report them to peers can do that
+        // only if it owns a VIP. A "plain" host, which runs outside Kubernetes, always can.
         let can_exclude_backends = self.options.has_peers || self.options.is_plain_host || owns_vip;
         // Side devices are the interfaces other than uplinks that run the balancer.
         let has_side_devices = desired.reply_devices.values().any(plan::is_side_device);
-        // No other host sees local connections to a locally assigned VIP, so they must be redirected even without an
-        // agent.
+        // A local client's connection to a VIP on this host never leaves the host. Only the socket programs can balance
+        // it, so they must keep doing that even without an agent.
         let has_assigned_vip = desired.vips.values().any(|vip| vip.held);
         let is_partitioned_from_peers = desired.cut_off;
+        let balances_all_local_clients = desired.clients.whose == LocalClients::All;
+        let skips_udp_sockets = desired.clients.leaves_udp;
 
-        // ICMP errors are always rate-limited. `HAS_UNATTENDED_PEER` means that a peer's programs run without an agent.
+        // ICMP errors are always rate-limited.
         LIMITS_ERRORS
             | self.affinities.flag()
             | flag_if(LOG, desired.logging)
-            | flag_if(ALL_CLIENTS, desired.clients.whose == LocalClients::All)
-            | flag_if(SKIP_UDP_SOCKETS, desired.clients.leaves_udp)
+            | flag_if(ALL_CLIENTS, balances_all_local_clients)
+            | flag_if(SKIP_UDP_SOCKETS, skips_udp_sockets)
             | flag_if(TRANSLATES, applies_nat)
             | flag_if(REPLICATES, desired.replicates)
+            // A peer's programs run without an agent.
             | flag_if(HAS_UNATTENDED_PEER, self.has_unattended_peer())
             | flag_if(REDIRECT_WITHOUT_AGENT, has_assigned_vip)
             | flag_if(ADDRESSES_EXPIRE, desired.addresses_expire)
@@ -657,18 +701,24 @@ impl MapSync {
             | flag_if(EXCLUDES_BACKENDS, self.options.outlier_detection && can_exclude_backends)
     }
 
-    /// Builds the programs' global settings from the plan. `closed_port` is the port used for TCP resets, or 0.
+    /// Builds the programs' global settings from the plan.
+    ///
+    /// `closed_port` is a local port without a listener, or 0 if there is none. The programs send segments there to
+    /// make the kernel reset them.
     fn settings(&self, desired: &DataPlane, closed_port: u16) -> Settings {
         Settings {
             flags: self.settings_flags(desired),
             closed_port,
             probe_port: desired.probe_port,
+            // Peers compare this digest of the hash seed's inputs, to see whether they compute the same tables.
             digest: desired.digest,
+            // The cookie of the agent's network namespace.
             namespace: self.namespace,
             nat_ports: desired.nat_ports,
             udp_idle: desired.udp_idle.as_secs() as u32,
             mss4: desired.mss.v4,
             mss6: desired.mss.v6,
+            // After this long without an agent, the programs pass all traffic untouched.
             abandoned_after: desired.abandoned_after.as_secs() as u32,
         }
     }

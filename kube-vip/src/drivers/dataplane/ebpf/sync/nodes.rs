@@ -125,8 +125,10 @@ impl MapSync {
             let Some(id) = id else { continue };
 
             let mut entry = Node { rank, ..host_entry(node, encoder) };
-            // The programs look for an unknown connection last on the hosts that have stopped answering.
-            if self.open_flows.silent.contains(name) {
+            // The programs search the hosts for an unknown connection in the order of their ranks. This high bit moves
+            // a host that has stopped answering to the end.
+            let silent_hosts = &self.open_flows.silent;
+            if silent_hosts.contains(name) {
                 entry.rank |= SILENT_RANK;
             }
             // A previous agent's next hops to the host are used until this agent has resolved its own.
@@ -161,6 +163,8 @@ impl MapSync {
     }
 
     /// Maps the hosts' source MAC addresses to their node ids in the eBPF map `PEERS`. Unchanged entries are skipped.
+    ///
+    /// An entry that does not fit into the map is only counted, and is tried again in the next update.
     fn add_peer_macs(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
         for (mac, id) in self.node_ids_by_source_mac(desired) {
             if self.peers.get(&mac) == Some(&id) {
@@ -168,7 +172,8 @@ impl MapSync {
             }
 
             let result = maps.peers.insert(PeerKey::new(mac.octets), Peer { node: id }, 0);
-            if self.note_insertion("PEERS", result)? {
+            let had_room = self.note_insertion("PEERS", result)?;
+            if had_room {
                 self.peers.insert(mac, id);
             }
         }
@@ -285,10 +290,10 @@ impl MapSync {
     }
 
     /// Gives each host, and each alternate path to one, the index into `NODES` that it had under the previous agent.
-    /// Old entries are matched by their IP addresses, and their next hops are remembered for a while. An index without
-    /// a match is reserved until the end of this update.
+    /// Old entries are matched by their IP addresses, and their forwarding details are remembered for a while. An index
+    /// without a match is reserved until the end of this update.
     fn restore_host_ids(&mut self, desired: &DataPlane) {
-        // Entries with the forwarding mode `NAT` are next hops, not hosts, and are restored separately.
+        // `way` is an entry's forwarding mode. An entry with the mode `NAT` is no host, and is restored separately.
         let old_hosts: Vec<_> =
             self.inherited_nodes.extract_if(.., |_, node| node.hop4.way != NAT).collect();
         if old_hosts.is_empty() {
@@ -304,7 +309,8 @@ impl MapSync {
             {
                 self.node_ids.adopt(path_name, id);
             } else {
-                // No real name can equal this placeholder, because none contains a newline.
+                // Reserve the index under a placeholder name. No real name can equal it, because none contains a
+                // newline.
                 let placeholder = format!("\n{id}");
                 self.node_ids.adopt(placeholder, id);
             }

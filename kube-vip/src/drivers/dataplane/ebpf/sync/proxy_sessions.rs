@@ -23,9 +23,11 @@ enum ProxySessions {
 }
 
 impl MapSync {
-    /// Returns the changed UDP ports at which no session of the service proxy (such as kube-proxy) can continue. Also
-    /// updates `proxy_pods`, the Pods that those sessions may use. `was_synced` is false after a restart or a failed
-    /// update, when the previous plan is unknown.
+    /// Decides for each changed UDP port whether the sessions of the service proxy (such as kube-proxy) can continue.
+    /// Returns the ports at which they must end. For a port that was taken over from the proxy, `proxy_pods` remembers
+    /// the Pods that its sessions may still use.
+    ///
+    /// `was_synced` is false after a restart or a failed update, when the previous plan is unknown.
     pub(super) fn update_proxy_sessions(
         &mut self,
         delta: &Delta,
@@ -71,7 +73,8 @@ impl MapSync {
             return ProxySessions::Ended;
         }
 
-        // While the port is left to the proxy, the frontend's own address is among its backends.
+        // Is the port left to the proxy in the new plan? The plan then lists the frontend's own address as a backend,
+        // so that its packets reach the proxy unchanged.
         let backends = frontend.served_by();
         let (address, port_number, _) = *port;
         if backends.contains_key(&SocketAddr::new(address, port_number)) {
@@ -86,15 +89,16 @@ impl MapSync {
             return ProxySessions::MayContinueWithPods(pods);
         }
 
-        // If this update takes the port over from the proxy, its sessions may use any of the present Pods.
+        // Does this update take the port over from the proxy? It does if the old plan left the port to the proxy, or if
+        // the port is new and conntrack has shown the proxy's connections. Those may use any of the present Pods.
         let old_frontend = self.applied_frontends.get(port);
         let was_left_to_proxy = old_frontend.is_some_and(|old| old.delegated.is_some());
         if self.adoption.ports_with_connections.contains(port) || was_left_to_proxy {
             return ProxySessions::MayContinueWithPods(backends.keys().copied().collect());
         }
 
-        // Even at a balanced port, the proxy serves the clients to which a Pod's node has no route. Those sessions can
-        // continue if any Pod of the old plan remains.
+        // A balanced port can have proxy sessions too: the proxy serves a client if the Pod's node has no route to that
+        // client. Those sessions can continue if any Pod of the old plan remains.
         let may_have_kept_pod = match old_frontend {
             Some(old) => old.served_by().keys().any(|pod| backends.contains_key(pod)),
             // The frontend is new, unless the previous plan is unknown.

@@ -18,6 +18,7 @@ impl MapSync {
     pub fn recover(&mut self, maps: &Maps) {
         self.recover_frontends(maps);
 
+        // The pool is the shared storage for Maglev tables. Each of its cells holds one table.
         let pool = self.pool.get_mut().unwrap_or_else(PoisonError::into_inner);
         if let Err(error) = pool.recover(maps, &self.table_pins) {
             warn!(%error, "failed to read the table pool; its free cells stay unused");
@@ -38,6 +39,8 @@ impl MapSync {
         }
 
         self.recover_nodes(maps);
+
+        // `FAR_NODES` holds the node indices that are too large for a Maglev slot.
         if let Err(error) = self.far_nodes.recover(maps) {
             warn!(%error, "failed to read FAR_NODES; connections whose slot moves now may break");
         }
@@ -46,11 +49,14 @@ impl MapSync {
 
     /// Reads a previous agent's frontends from the eBPF map `FRONTENDS`, so that they keep their ids and tables.
     fn recover_frontends(&mut self, maps: &Maps) {
-        // Any id may have old counters, and the frontends' lookup cache may hold anything.
+        // Any id may have old counters, so have them cleared when the id is next handed out.
         self.frontend_ids.mark_inherited();
+
+        // The frontends' lookup cache may hold anything.
         self.frontend_cache = FrontendCache::unknown();
 
         for (key, frontend) in maps.frontends.iter().filter_map(Result::ok) {
+            // The size is part of a frontend's identity, so an entry with an invalid size cannot be recovered.
             if let Some(size) = TableSize::from_slots(frontend.slots) {
                 let port = frontend_port(&key);
                 self.frontend_ids.adopt((port, size), frontend.id);
@@ -75,10 +81,11 @@ impl MapSync {
         }
     }
 
-    /// Reads a previous agent's backends from the eBPF map `BACKENDS`, so that they keep their ids and health. `VIPS`
-    /// must be recovered first, because its flag `SERVED` shows which backends are local.
+    /// Reads a previous agent's backends from the eBPF map `BACKENDS`, so that they keep their ids and health.
+    ///
+    /// `VIPS` must be recovered first. Besides the VIPs, it has the addresses of the local backends, flagged `SERVED`.
     fn recover_backends(&mut self, maps: &Maps) {
-        // Any id may have old counters.
+        // Any id may have old counters, so have them cleared when the id is next handed out.
         self.backend_ids.mark_inherited();
 
         // Id 0 means no backend.

@@ -26,14 +26,16 @@ impl MapSync {
         let mut snapshot = MapSnapshot {
             frontends: self.frontend_snapshots.clone(),
             vips: desired.vips.clone(),
+            // This host's name.
             local: desired.local().map(|(name, _)| Symbol::from(name)),
             uplink: uplinks.get(&config.interface).copied(),
+            // `records` has the VIPs as they are configured, and `vips` as they are planned.
             records: config.vips.clone(),
             uplinks,
             ..MapSnapshot::default()
         };
         self.add_node_names(&mut snapshot, desired);
-        self.add_links(&mut snapshot, desired);
+        self.add_next_hops(&mut snapshot, desired);
         snapshot
     }
 
@@ -61,23 +63,27 @@ impl MapSync {
 
     /// Fills in the snapshot's IPv4 and IPv6 next hops (`ways`) for each index into `NODES`: those of the peers, of the
     /// detours (alternate paths) to them, and of the NAT next hops.
-    fn add_links(&self, snapshot: &mut MapSnapshot, desired: &DataPlane) {
-        let mut paths = Vec::new();
+    fn add_next_hops(&self, snapshot: &mut MapSnapshot, desired: &DataPlane) {
+        let mut next_hops = Vec::new();
         for (name, node) in &desired.nodes {
             if !node.local {
-                paths.push((name, node.hop4.as_ref(), node.hop6.as_ref()));
+                next_hops.push((name, node.hop4.as_ref(), node.hop6.as_ref()));
             }
         }
         for (name, alternate) in &desired.detours {
-            paths.push((name, alternate.hop4.as_ref(), alternate.hop6.as_ref()));
+            next_hops.push((name, alternate.hop4.as_ref(), alternate.hop6.as_ref()));
         }
-        for (name, hop) in &desired.hops {
-            paths.push((name, Some(hop), Some(hop)));
+        let nat_hops = &desired.hops;
+        for (name, hop) in nat_hops {
+            next_hops.push((name, Some(hop), Some(hop)));
         }
 
-        for (name, hop4, hop6) in paths {
+        for (name, hop4, hop6) in next_hops {
             if let Some(id) = self.node_id(desired, name) {
-                snapshot.ways.insert(id as u16, [link(desired, hop4), link(desired, hop6)]);
+                snapshot.ways.insert(
+                    id as u16,
+                    [resolve_next_hop(desired, hop4), resolve_next_hop(desired, hop6)],
+                );
             }
         }
     }
@@ -88,7 +94,9 @@ impl MapSync {
         for (port, frontend) in &delta.changed {
             let table_spec = self.frontend_id(port).and_then(|id| self.installed_specs.get(&id));
             let snapshot = table_spec.map(|table_spec| FrontendSnapshot {
+                // Whether source NAT uses the node's address.
                 from_node: frontend.from_node,
+                // Whether only the client's address is hashed.
                 by_client: frontend.affinity == Affinity::ClientIp,
                 frontend: Arc::clone(frontend),
                 table_spec: Arc::clone(table_spec),
@@ -109,7 +117,7 @@ fn as_slot_node_id(node: u32) -> Option<u8> {
 }
 
 /// The interface and the MAC addresses with which to send to `hop`; `None` unless it is known and on an uplink.
-fn link(desired: &DataPlane, hop: Option<&NextHop>) -> Option<Link> {
+fn resolve_next_hop(desired: &DataPlane, hop: Option<&NextHop>) -> Option<Link> {
     let hop = hop?;
     let source_mac = uplink_mac(desired, hop)?;
     Some(Link { interface: hop.interface, there: hop.mac, own: source_mac })

@@ -17,8 +17,10 @@ pub(super) type TrieKey = (u32, Source);
 const MAP_NAME: &str = "SOURCE_RANGES";
 
 impl MapSync {
-    /// Adds the missing ranges to the LPM trie `SOURCE_RANGES`, and returns all ranges that it should hold. Those
-    /// include the networks to which this host has no route, so their pending change is cleared.
+    /// Adds the missing ranges to the LPM trie `SOURCE_RANGES`, and returns all ranges that it should hold.
+    ///
+    /// The trie has the frontends' allowed client ranges. The programs also use it to look up the client networks to
+    /// which this host has no route (`unrouted`).
     pub(super) fn add_source_ranges(
         &mut self,
         maps: &mut Maps,
@@ -28,6 +30,8 @@ impl MapSync {
         const UNUSED_VALUE: u32 = 0;
 
         let wanted = self.collect_source_ranges(desired)?;
+
+        // `wanted` includes the latest unrouted networks, so their change needs no further update.
         self.unrouted.has_changed = false;
 
         let missing: Vec<TrieKey> = wanted.difference(&self.source_ranges).copied().collect();
@@ -61,7 +65,7 @@ impl MapSync {
     }
 
     /// Removes the ranges that are not in `wanted`.
-    pub(super) fn remove_source_ranges(
+    pub(super) fn retain_source_ranges(
         &mut self,
         maps: &mut Maps,
         wanted: BTreeSet<TrieKey>,

@@ -52,9 +52,10 @@ impl MapSync {
         delta: &Delta,
         was_synced: bool,
     ) -> Result<(), SysError> {
-        // At these ports, no session of the service proxy (such as kube-proxy) can continue either.
-        let ports_without_proxy = self.update_proxy_sessions(delta, was_synced);
-        let affected = self.affected_frontends(desired, delta, &ports_without_proxy);
+        // The service proxy (such as kube-proxy) counts as a backend too. Find the ports at which its sessions must
+        // end, for example because all their Pods have left.
+        let ports_with_ended_proxy_sessions = self.update_proxy_sessions(delta, was_synced);
+        let affected = self.affected_frontends(desired, delta, &ports_with_ended_proxy_sessions);
 
         let tables = &maps.flow_tables;
         let servers = Servers::new(&maps.backends_fd);
@@ -137,7 +138,8 @@ impl MapSync {
                 // A new frontend may have the address of a deleted one, or flows from before this agent's start.
                 None => true,
             };
-            // A replaced Pod stays in the table for a while, and leaves it without a change of the plan.
+            // A replaced Pod stays in the Maglev table for a while after it has left the plan. When that time is over,
+            // `delta` lists the port as both changed and expired, although its plan is the same.
             let has_replaced_pod_expired = delta.expired.contains(port);
             if has_replaced_pod_expired || may_have_lost_backend {
                 frontends.insert(address, members);
