@@ -177,6 +177,8 @@ impl Feature for Datapaths {
 
     /// Adds to the status the path by which each Service's packets are delivered. A Service has the path of its slowest
     /// port; from fastest to slowest, the paths are eBPF, netfilter and the service proxy.
+    ///
+    /// `applied` is the agent's state after the last reconciliation. A `Choice` is a path with the reason for it.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let partial_choices = ports_partly_served_by_proxy(applied);
 
@@ -187,6 +189,8 @@ impl Feature for Datapaths {
 
             let is_slower =
                 slowest_by_service.get(&name).is_none_or(|slowest| slowest.path < choice.path);
+
+            // A status request may ask about only some Services.
             if is_slower && applied.selects([&name]) {
                 slowest_by_service.insert(name, choice.clone());
             }

@@ -81,16 +81,19 @@ pub(super) fn render(out: &mut String, status: &Status, style: Style) {
 /// The series of the metric `kube_vip_service_datapath`: one for each Service with an address, labelled with the path
 /// that delivers its packets.
 pub(super) fn samples(status: &Status) -> Vec<Sample> {
-    let Choices(choices) = Choices::of(status);
+    // These are the Services whose path has a particular reason. All others take the default path.
+    let Choices(paths_by_service) = Choices::of(status);
     let uses_ebpf = status
         .data_plane
         .as_ref()
         .is_some_and(|data_plane| data_plane.kind == DataPlaneKind::Programs);
+
+    // The fast path is that of the eBPF programs. Without them, the service proxy delivers the packets.
     let default_path = if uses_ebpf { Path::Fast } else { Path::Proxy };
 
     let mut samples = Vec::new();
     for service in status.services.iter().filter(|service| !service.addresses.is_empty()) {
-        let choice = choices.get(&format!("{}/{}", service.namespace, service.name));
+        let choice = paths_by_service.get(&format!("{}/{}", service.namespace, service.name));
         let path = choice.map_or(default_path, |choice| choice.path).name();
         let labels = [service.namespace.as_str(), &service.name, path];
         samples.push((labels.map(str::to_owned).into(), 1.0));

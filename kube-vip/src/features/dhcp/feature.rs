@@ -28,20 +28,23 @@ impl Feature for Dhcp {
     /// Starts the DHCP driver; `None` outside Kubernetes.
     ///
     /// The nodes share their DHCP leases in a Kubernetes object, provided that the control plane or the Services are
-    /// elected by a Kubernetes Lease. A control plane with another election, such as Raft or etcd, must work without
-    /// the API server, so on its own it gets no such store.
+    /// elected by a Kubernetes Lease. There is no such store if the only election is another kind, such as Raft or
+    /// etcd, because those must work without the API server.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         let Manager { control_plane, services, .. } = cluster.manager;
-        let lease_election = match control_plane {
+
+        // `agreement` is the kind of the control plane's election.
+        let election_settings = match control_plane {
             Some(plane) if plane.agreement == ElectionBackend::Lease => Some(&plane.lease),
             _ => services.as_ref().map(|services| &services.lease),
         };
-        let store = match lease_election {
-            Some(election) => Some(cluster.store(DHCP_STORE, election)?),
+        let store = match election_settings {
+            Some(settings) => Some(cluster.store(DHCP_STORE, settings)?),
             None => None,
         };
 
+        // This is the inherent constructor `Dhcp::start`, not this trait method.
         let dhcp = Self::start(store, cluster.events());
         cluster.publisher.publish(dhcp.bindings());
         startup.watch(dhcp.interfaces());
@@ -56,12 +59,14 @@ impl Feature for Dhcp {
         view.dhcp_interfaces.clone_from(&self.interfaces.borrow());
     }
 
-    /// Fills in the status of each DHCP client that the request asks about, sorted by Service.
+    /// Fills in the status of the DHCP clients, sorted by Service. If the user has asked about only some Services
+    /// (`applied.selects`), the other clients are left out.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         status.dhcp.clear();
         for (key, client) in &applied.config.network.dhcp {
-            let Some(report) = self.report(key) else { continue };
-            let entry = client_status(client, report, &applied.config.interface);
+            // This is the inherent method `Dhcp::report`, not this trait method.
+            let Some(client_state) = self.report(key) else { continue };
+            let entry = client_status(client, client_state, &applied.config.interface);
             if applied.selects(&entry.services) {
                 status.dhcp.push(entry);
             }

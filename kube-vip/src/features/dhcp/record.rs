@@ -111,8 +111,10 @@ impl Record {
         self.lease(now)
     }
 
-    /// The client's identity and current address, for the configuration. An expired lease has no address, unless the
-    /// record `may_be_outdated` and the lease may thus have been renewed.
+    /// The client's identity and current address, for the configuration.
+    ///
+    /// An expired lease normally has no address. But if the record `may_be_outdated`, the client may have renewed the
+    /// lease since. The address then stays, unless the client itself has recorded that the lease is over.
     pub(super) fn binding(&self, may_be_outdated: bool) -> DhcpBinding {
         let is_valid = self.time_since_expiry().is_none();
         let has_address = is_valid || (may_be_outdated && self.has_expired_without_recorded_end());

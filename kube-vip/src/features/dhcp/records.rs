@@ -126,11 +126,12 @@ impl Records {
     pub(super) async fn reload_on_change(&mut self) -> Option<()> {
         let watch = self.store_updates.as_mut()?;
         watch.changed().await.ok()?;
-        // The outer `Option` is `None` until the store has been read, and the inner one if its object does not exist.
+        // Nothing is reloaded until the store has been read for the first time.
         let Some(entries) = &*watch.borrow_and_update() else { return Some(()) };
 
+        // `entries` is `None` if the store's Kubernetes object does not exist.
         let stored = entries.as_ref().map(parse_records).unwrap_or_default();
-        let records = self.all.insert(stored);
+        let records = Option::insert(&mut self.all, stored);
 
         // Forget the pending changes that the store already has, and apply the others to the records just read.
         self.pending.send_modify(|pending| {

@@ -176,6 +176,8 @@ impl Runner {
     /// `may_be_outdated` says that the lease records may lack recent renewals, because the API server was unreachable.
     fn start_sessions(&mut self, may_be_outdated: bool) {
         for (key, client) in &self.inputs.config.network.dhcp {
+            // An attachment is the interface and MAC address that the client uses. An `Err` says why it cannot run,
+            // which `report_failures` reports.
             let Some(Ok(attachment)) = self.inputs.plan.dhcp.get(key) else { continue };
             let session = self.sessions.entry(key.clone()).or_insert_with(|| {
                 let record = self.records.get(key);
@@ -214,23 +216,29 @@ impl Runner {
         self.renewals.advance(&mut self.sessions, now);
         self.send_due_messages(now);
 
+        // A queued DHCP release is sent as soon as the rate limit allows.
         let mut wake_at =
             if self.releases.is_empty() { now + MAX_SLEEP } else { self.next_message_at };
-        let unanswered_requests = Window::count_unanswered(&self.sessions, now);
+
+        // Only a limited number of requests may await an answer at a time.
+        let request_window = Window::count_unanswered(&self.sessions, now);
         for (key, session) in &mut self.sessions {
             session.client.expire(now);
+
+            // Send an event for a new error, and record a changed lease for the other nodes.
             share_session_changes(key, session, &self.events, &mut self.records, now);
 
             // A client that is due but may not send must not set the wake-up time, or the task would spin.
             let due_at = session.client.due();
             let is_held_back = due_at <= now
-                && (!unanswered_requests.has_room_for(session) || !may_send(&self.inputs, session));
+                && (!request_window.has_room_for(session) || !may_send(&self.inputs, session));
             if !is_held_back {
                 let send_at = due_at.max(self.next_message_at);
                 wake_at = wake_at.min(send_at);
             }
         }
 
+        // Without a shared store, forget the old records of clients that no longer run here.
         self.records.prune_local_records(|key| self.sessions.contains_key(key));
         self.close_idle_listener(now);
         wake_at
@@ -328,6 +336,8 @@ impl Runner {
                 && session.answers_for(address, config)
                 && may_send(&self.inputs, session)
             {
+                // An announcement ends with the frame that serves as an answer: an ARP reply or a neighbour
+                // advertisement.
                 answer = frames::announcement(session.attachment.mac, address).pop();
             }
         }
@@ -368,8 +378,10 @@ impl Runner {
         keys.map(|key| (key.clone(), self.client_report(key))).collect()
     }
 
-    /// The state of the DHCP client `key`, for the status. A client that does not run here is `failed` if it should,
-    /// and otherwise on `standby`; its lease then comes from the shared record.
+    /// The state of the DHCP client `key`, for the status.
+    ///
+    /// A client without a session on this host is `failed` if an error keeps it from running, and otherwise on
+    /// `standby`. Its lease then comes from the shared record.
     fn client_report(&self, key: &str) -> Report {
         if let Some(session) = self.sessions.get(key) {
             return Report {

@@ -23,7 +23,7 @@ use crate::plan::Attachment;
 use crate::view::Mac;
 
 /// How long an address without a record stays in use if no server answers. Go kube-vip assumes the same lease time.
-const UNCONFIRMED: Duration = Duration::from_hours(1);
+const UNCONFIRMED_LEASE_TIME: Duration = Duration::from_hours(1);
 const TTL: u8 = 64;
 
 /// An interface and an IP version. The clients that share both reach the same servers.
@@ -66,7 +66,9 @@ impl Session {
     ) -> Self {
         let lease = match record {
             Some(record) => Some(record.resume(may_be_outdated, now)),
-            None => settings.address.map(|address| Lease::unconfirmed(address, now + UNCONFIRMED)),
+            None => settings
+                .address
+                .map(|address| Lease::unconfirmed(address, now + UNCONFIRMED_LEASE_TIME)),
         };
 
         // A DHCPv6 server finds a lease by an ID that the client chose, the IAID. If the client has an address but no
@@ -77,6 +79,7 @@ impl Session {
         let other_iaids = if is_iaid_unknown { candidate_iaids(iaid, inputs) } else { Vec::new() };
 
         let options = Options {
+            // The address to ask the server for.
             hint: settings.hint,
             attempts: settings.attempts,
             probes: inputs.config.conflict_detection,
@@ -88,6 +91,7 @@ impl Session {
             iaid,
             other_iaids,
             client: Client::new(options, lease.clone(), now),
+            // The record's version number, which grows with each write.
             serial: record.map_or(0, |record| record.serial),
             recorded: lease,
             sent_at: None,

@@ -44,7 +44,7 @@ struct Claimer {
     key: String,
     /// The last records that included this node's. They are restored if the object is deleted.
     last_records: Entries,
-    unknown_since: BTreeMap<String, Instant>,
+    nodes_missing_since: BTreeMap<String, Instant>,
     /// When the blocks that this node has just gained may be used.
     new_blocks_usable_at: Option<Instant>,
 }
@@ -52,7 +52,8 @@ struct Claimer {
 /// Publishes all nodes' claims on source ports to `ports`, and keeps this node's claim in line with the driver's
 /// `requests`. A claim is a set of blocks of 256 ports, and is kept in the `store` that the nodes share.
 ///
-/// Returns when a channel closes. It does not contact the API server before the first request.
+/// `key` names this instance's record in the store. Returns `None` when a channel closes, and runs for ever otherwise.
+/// It does not contact the API server before the first request.
 pub(super) async fn run(
     mut store: Store,
     node: String,
@@ -72,6 +73,8 @@ pub(super) async fn run(
         let Request { demand, installed } = requests.borrow_and_update().clone()?;
 
         let mut claims = claimer.load_claims(&entries, demand.as_ref());
+
+        // Newly claimed blocks wait a moment, because the VIP's owner drops their replies until it has learned of them.
         let new_blocks_usable_at = match claims.get_mut(&claimer.node) {
             Some(own_claim) => claimer.postpone_new_blocks(own_claim, &installed),
             None => None,
@@ -79,6 +82,7 @@ pub(super) async fn run(
         let published = EgressPorts { claims: Some(claims), error: write_error.take() };
         send_if_changed(&ports, Arc::new(published));
 
+        // A block is idle, and can be released, once it is being given up and no connection uses it.
         let mut idle_blocks = BTreeMap::new();
         if next_idle_scan_at <= Instant::now() {
             idle_blocks = claimer.find_idle_blocks(&installed).await;
@@ -161,13 +165,13 @@ impl Claimer {
         claims: &BTreeMap<String, PortClaim>,
         demand: Option<&Demand>,
     ) {
-        let old_unknown_since = std::mem::take(&mut self.unknown_since);
+        let old_missing_since = std::mem::take(&mut self.nodes_missing_since);
         if let Some(demand) = demand
             && !demand.nodes.is_empty()
         {
             for node in claims.keys().filter(|node| !demand.nodes.contains(*node)) {
-                let since = old_unknown_since.get(node).copied().unwrap_or_else(Instant::now);
-                self.unknown_since.insert(node.clone(), since);
+                let since = old_missing_since.get(node).copied().unwrap_or_else(Instant::now);
+                self.nodes_missing_since.insert(node.clone(), since);
             }
         }
     }
@@ -184,10 +188,8 @@ impl Claimer {
         proposed != *entries
     }
 
-    /// Applies [`Self::update_claims`] to the claims on source ports in the shared `store`.
-    ///
-    /// A failure restarts the time after which the claims of missing nodes are removed, because the list of Nodes may
-    /// be stale while the API server is unreachable.
+    /// Updates this node's claim on source ports in the shared `store`: claims what it needs (`demand`), and releases
+    /// the `idle` blocks of ports, which nothing uses any more.
     async fn write_claims(
         &mut self,
         store: &mut Store,
@@ -196,7 +198,9 @@ impl Claimer {
     ) -> Result<(), String> {
         let result = store.update(|latest| self.update_claims(latest, demand, idle)).await;
         if result.is_err() {
-            self.unknown_since.clear();
+            // The claims of long-missing nodes get removed. The list of Nodes may be stale while the API server is
+            // unreachable, so restart those timers.
+            self.nodes_missing_since.clear();
         }
         result
     }
@@ -245,8 +249,11 @@ impl Claimer {
         }
     }
 
-    /// Finds the blocks of 256 source ports that this node can release: those that it is draining, and that neither the
-    /// `installed` NAT rules nor a conntrack entry use.
+    /// Finds the blocks of 256 source ports that this node can release: those that it is draining, and that no
+    /// conntrack entry uses.
+    ///
+    /// A VIP is skipped entirely while the `installed` NAT rules still use one of its draining blocks. Those rules are
+    /// then outdated, and could start new connections there.
     async fn find_idle_blocks(
         &self,
         installed: &BTreeMap<IpAddr, Blocks>,
@@ -277,10 +284,11 @@ impl Claimer {
         demand: &Demand,
         idle: &BTreeMap<IpAddr, Blocks>,
     ) {
+        // If the store's object has been deleted, put the last known claims back, because their ports are still in use.
         self.restore_deleted_records(entries);
         let own_record = entries.remove(&self.key).and_then(|text| record::parse(&text));
         let (_node, old_claim) = own_record.unwrap_or_default();
-        let other_claims = self.remove_claims_of_deleted_nodes(entries);
+        let other_claims = self.retain_claims_of_existing_nodes(entries);
 
         let new_claim = allocate(demand, &old_claim, &other_claims, idle);
         entries.insert(self.key.clone(), record::format(&self.node, &new_claim));
@@ -288,12 +296,12 @@ impl Claimer {
 
     /// Removes the claims of the nodes that have been missing from the cluster for [`UNKNOWN_NODE_TIMEOUT`], and
     /// returns the remaining claims. Entries that are no valid claims stay untouched.
-    fn remove_claims_of_deleted_nodes(&self, entries: &mut Entries) -> Vec<PortClaim> {
+    fn retain_claims_of_existing_nodes(&self, entries: &mut Entries) -> Vec<PortClaim> {
         let mut remaining = Vec::new();
         entries.retain(|_, text| {
             let Some((node, claim)) = record::parse(text) else { return true };
-            let unknown_since = self.unknown_since.get(&node);
-            let is_kept = unknown_since.is_none_or(|since| since.elapsed() < UNKNOWN_NODE_TIMEOUT);
+            let missing_since = self.nodes_missing_since.get(&node);
+            let is_kept = missing_since.is_none_or(|since| since.elapsed() < UNKNOWN_NODE_TIMEOUT);
             if is_kept {
                 remaining.push(claim);
             }

@@ -75,8 +75,8 @@ fn pod_translated_to(nat: &Nat, address: IpAddr, vip: IpAddr) -> Option<&str> {
     has_vip.then_some(pod.uid.as_str())
 }
 
-/// Whether the connection is a Pod's UDP flow whose source port is preserved by source NAT under only one of the `old`
-/// and `new` policies. Its conntrack entry then has the wrong port.
+/// Whether the connection is a Pod's UDP flow whose conntrack entry has the wrong source port. That is so if the policy
+/// has changed between keeping the Pod's port and translating it.
 fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy) -> bool {
     let Connection { protocol, client_port, .. } = *connection;
     let (source, translated) = source_before_and_after_nat(connection);
@@ -88,7 +88,7 @@ fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy
     pod.rules.iter().any(|rule| {
         let was_preserved = keeps_port(old, rule.vip, source, client_port);
         let is_preserved = keeps_port(new, rule.vip, source, client_port);
-        // Conntrack shows the Pod's own address for a flow whose source is rewritten to the VIP only after conntrack.
+        // For some flows, the VIP is written into the packets after conntrack. Their entry still has the Pod's address.
         let may_use_rule = translated == rule.vip || translated == source;
         was_preserved != is_preserved && may_use_rule
     })

@@ -40,12 +40,17 @@ impl Driver for EgressFeature {
     /// Writes the egress rules of the new plan, and queues an event for each Service whose egress fails.
     ///
     /// This happens in the first phase of a reconciliation (`build`), before VIPs are assigned. A kernel that had a VIP
-    /// but not the rules would reset the replies that are meant for other nodes.
+    /// but not the rules would reset the replies that are meant for other nodes. All work is done before this returns,
+    /// so the returned future is empty.
     fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) -> Step<'_> {
         let Transition { config, view, to: desired, is_audit, .. } = *transition;
         let policy = Policy::of(view, desired);
+
+        // These rules drop the untranslated connections of Services with `kube-vip.io/egress-strict`.
         let strict_rules = Strict::of(view, desired);
-        self.driver.apply_with(&desired.egress, &policy, strict_rules, is_audit);
+
+        // An audit is the periodic comparison with the kernel. It also restores deleted tables.
+        self.driver.apply_rules(&desired.egress, &policy, strict_rules, is_audit);
 
         let mut errors = Vec::new();
         for name in config.egress.services.keys() {
@@ -88,15 +93,17 @@ fn translated_pods(nat: &Nat, service: &Name, vip: IpAddr) -> Vec<IpAddr> {
 }
 
 impl Feature for EgressFeature {
-    /// Starts the egress driver, and the tasks that claim source ports and watch this node's Pods. If the agent does
-    /// not handle Services, no task starts, and the driver only removes an earlier agent's rules.
+    /// Starts the egress driver, and the tasks that claim source ports and watch this node's Pods.
+    ///
+    /// If the agent does not handle Services, no task starts. The driver then has no rules to write, so its first
+    /// update deletes the tables of an earlier agent.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let mut egress = Self {
             driver: Egress::new(&startup.config.instance),
             events: ErrorEvents::new("EgressFailed", "Translate"),
             is_strict: watch::Sender::new(!startup.config.features.strict_egress.is_empty()),
             services: watch::Sender::new(Arc::clone(&startup.config.egress)),
-            // These placeholders stay empty. They are replaced below if the agent handles Services.
+            // These receivers never get a value. If the agent handles Services, working ones replace them below.
             pods: watch::Sender::default().subscribe(),
             ports: watch::Sender::default().subscribe(),
         };
@@ -104,6 +111,7 @@ impl Feature for EgressFeature {
         let Some(settings) = &cluster.manager.services else { return Ok(Some(egress)) };
 
         if settings.egress.clean {
+            // Remove the rules of Go kube-vip.
             egress.driver.remove_leftovers();
         }
 
@@ -111,9 +119,13 @@ impl Feature for EgressFeature {
         let store = cluster.store(EGRESS_STORE, &settings.lease)?;
         egress.ports = egress.driver.claim_ports(store, node);
 
+        // While a Service has `kube-vip.io/egress-strict`, all local Pods are followed, not only those with egress.
         let api = NodePods::new(cluster.server.clone(), settings.namespace.clone(), node.clone());
-        egress.pods =
-            pods::follow_strictly(api, egress.services.subscribe(), egress.is_strict.subscribe());
+        egress.pods = pods::follow_with_strict_mode(
+            api,
+            egress.services.subscribe(),
+            egress.is_strict.subscribe(),
+        );
 
         startup.watch(egress.ports.clone());
         startup.watch(egress.pods.clone());
@@ -132,6 +144,8 @@ impl Feature for EgressFeature {
 
     /// Warns about each Service whose `kube-vip.io/egress-strict` drops connections for lack of a VIP to translate them
     /// to.
+    ///
+    /// A status request may ask about only some Services. `applied.selects` tests for that.
     fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
         let config = applied.config;
 

@@ -49,9 +49,11 @@ enum Scope {
 
 /// Writes the netdev table that relays egress replies to the node whose Pod they are for.
 ///
-/// `has_dup` says for which IP families the kernel has the nftables `dup` statement, with which the IP tables normally
-/// do that. A family without it has all its replies relayed here. If IPv4 has it, only its large replies are relayed
-/// here.
+/// Replies are normally relayed by other tables, with the nftables `dup` statement. `has_dup` says for which IP
+/// families the kernel has that statement. A family without it has all its replies relayed here.
+///
+/// Large IPv4 replies are always relayed here. `dup` would set their DF bit, so that the Pod's node could not fragment
+/// them. IPv6 has no such bit.
 pub(super) fn write(
     out: &mut Writer<'_>,
     relays: &BTreeMap<IpAddr, Relay>,
@@ -116,11 +118,14 @@ fn add_family_entry_rule(out: &mut Writer<'_>, scope: Scope) -> &'static str {
     let ethertype = (ethertype as u16).to_be_bytes();
 
     let mut rule = vec![Load(Meta::Protocol, Register::One), equals(&ethertype)];
+
+    // This scope is used only for IPv4. It covers the packets that the Pod's node may have to fragment.
     if scope == Scope::LargeReplies {
         // No flag is set, so the packet is no fragment and lacks the DF bit.
-        let is_whole = [header(IPV4_FLAGS_AND_FRAGMENT_OFFSET, 2), equals(&[0; 2])];
-        let is_large = [header(IPV4_TOTAL_LENGTH, 2), Compare(Register::One, AtLeast, &MIN_LENGTH)];
-        rule.extend([is_whole, is_large].concat());
+        let match_no_flags = [header(IPV4_FLAGS_AND_FRAGMENT_OFFSET, 2), equals(&[0; 2])];
+        let match_large =
+            [header(IPV4_TOTAL_LENGTH, 2), Compare(Register::One, AtLeast, &MIN_LENGTH)];
+        rule.extend([match_no_flags, match_large].concat());
     }
     rule.extend([
         Load(Meta::PacketType, Register::One),
@@ -171,6 +176,9 @@ fn write_vip_chains(
 ///
 /// An echo reply is forwarded to the node that uses its echo ID. With `Scope::AllReplies`, an ICMP error is forwarded
 /// to the node that sent the packet which it quotes.
+///
+/// Nodes claim echo IDs together with source ports, so an ID is looked up like a port. `fixed` describes the UDP source
+/// ports that Pods keep untranslated.
 fn write_icmp_chains(
     out: &mut Writer<'_>,
     vip: IpAddr,
@@ -206,6 +214,8 @@ fn copy_portless_to_all_nodes(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, 
 
     let vip_chain = &chain_name("vip", vip);
     let copy_chain = &chain_name("others", vip);
+
+    // `match_once_by_ttl` lowers the TTL to a value that it no longer matches, so that no copy is copied again.
     for condition in [match_later_fragment(out), match_portless(out)] {
         out.add_rule_from_parts(
             vip_chain,
@@ -214,7 +224,8 @@ fn copy_portless_to_all_nodes(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, 
     }
 
     for node in relay.nodes.keys().take(MAX_COPIES) {
-        let Some(interface) = policy.neighbours.get(node) else { continue };
+        // Look up the interface that leads to the node.
+        let Some(interface_index) = policy.neighbours.get(node) else { continue };
         let Some([Mac(destination), Mac(source)]) = policy.macs.get(node) else { continue };
 
         let set_macs = [
@@ -223,8 +234,8 @@ fn copy_portless_to_all_nodes(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, 
             Put(Register::One, source),
             SetMac { offset: SOURCE_MAC_OFFSET },
         ];
-        let interface = interface.to_ne_bytes();
-        let send_copy = [Put(Register::One, &interface), DuplicateFrame(Register::One)];
+        let interface_index = interface_index.to_ne_bytes();
+        let send_copy = [Put(Register::One, &interface_index), DuplicateFrame(Register::One)];
         out.add_rule_from_parts(copy_chain, &[&set_macs, &send_copy]);
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn remove(instance: &str) -> Result<usize, NetfilterError> {
 
         filter.rules(&listed, |rule| {
             let is_in_snat_chain = is_go_table && rule.chain.starts_with("kube_vip_snat_");
-            if is_in_snat_chain || has_comment(rule.expressions) {
+            if is_in_snat_chain || has_go_kube_vip_comment(rule.expressions) {
                 batch.delete_rule(table, rule.chain, rule.handle);
                 count += 1;
             }
@@ -42,6 +42,6 @@ pub(super) fn remove(instance: &str) -> Result<usize, NetfilterError> {
     Ok(count)
 }
 
-fn has_comment(expressions: &[u8]) -> bool {
+fn has_go_kube_vip_comment(expressions: &[u8]) -> bool {
     expressions.windows(COMMENT.len()).any(|window| window == COMMENT)
 }

@@ -42,7 +42,7 @@ pub(super) const REGISTRATION: Registration = register::<EgressFeature>("egress"
 const RESTART_TIME: Duration = Duration::from_secs(60);
 
 /// How long unknown Pods are held without an agent.
-const HOLD_TIME: Duration = Duration::from_mins(10);
+const UNKNOWN_POD_BLOCK_TIME: Duration = Duration::from_mins(10);
 
 /// The egress rules and port claims of one instance.
 pub struct Egress {
@@ -65,9 +65,12 @@ impl Egress {
         let nat_tables =
             Tables::new(format!("kube-vip-{instance}.egress"), Hook::SnatPostroutingFirst);
         let relay_tables = Tables::new(format!("kube-vip-{instance}.relay"), Hook::AfterConntrack);
+
+        // These tables drop untranslated connections for `kube-vip.io/egress-strict`. They also block unknown Pods.
+        // That rule must expire, or new Pods would stay blocked for ever without an agent.
         let mut strict_tables =
             Tables::new(format!("kube-vip-{instance}.strict"), Hook::SnatPostrouting);
-        strict_tables.lifetime = Some(HOLD_TIME);
+        strict_tables.lifetime = Some(UNKNOWN_POD_BLOCK_TIME);
 
         Self {
             instance: instance.to_owned(),
@@ -101,14 +104,15 @@ impl Egress {
 
     /// Writes what has changed. An audit also restores deleted tables.
     pub fn apply(&mut self, plan: &EgressPlan, is_audit: bool) {
-        self.apply_with(plan, &Policy::default(), None, is_audit);
+        self.apply_rules(plan, &Policy::default(), None, is_audit);
     }
 
-    /// Writes the nftables rules for egress if they differ from `plan`, `policy` or `strict`, and keeps any error. An
-    /// audit, the periodic comparison with the kernel, also restores deleted tables.
+    /// Writes the nftables rules for egress if they have changed, and keeps any error. Then asks for the source ports
+    /// that the plan needs. An audit, the periodic comparison with the kernel, also restores deleted tables.
     ///
-    /// It then asks for the source ports that the plan needs.
-    fn apply_with(
+    /// `plan` has the source NAT, and the relays that pass replies on to other nodes. `policy` adds details such as the
+    /// ports that Pods keep. `strict` has the rules for `kube-vip.io/egress-strict`.
+    fn apply_rules(
         &mut self,
         plan: &EgressPlan,
         policy: &Policy,
@@ -118,7 +122,7 @@ impl Egress {
         let is_current = is_up_to_date(self.nat.as_ref(), &plan.nat, policy)
             && is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
             && self.strict == strict;
-        // The cluster's networks are planned only if some Service has egress.
+        // `nat.cluster` lists the cluster's networks. The planner fills it in only if some Service has egress.
         let has_egress = !plan.nat.cluster.is_empty();
 
         if !is_current || (is_audit && has_egress) {
@@ -136,9 +140,10 @@ impl Egress {
 
     /// Tells the background task that claims source ports which ones this node needs, and which its NAT rules use.
     ///
-    /// The task stays idle until its first request, so none is sent before there is an egress VIP. Afterwards they are
-    /// sent even without one, so that the task releases the ports.
+    /// The first request starts the task's work, so it waits until there is an egress VIP. Later requests are always
+    /// sent, so that the task releases the ports when the last VIP is gone.
     fn request_ports(&self, plan: &EgressPlan) {
+        // `relays` has an entry for each egress VIP.
         let has_egress_vips = !plan.relays.is_empty();
         let is_task_active = self.requests.borrow().is_some();
         if !has_egress_vips && !is_task_active {
@@ -147,6 +152,8 @@ impl Egress {
 
         // A partial plan may lack Pods, so it does not show which ports are needed.
         let demand = if plan.is_partial { None } else { Some(plan.demand.clone()) };
+
+        // Ports are claimed in blocks of 256.
         let installed = match &self.nat {
             Some((nat, _policy)) => nat.blocks.clone(),
             None => BTreeMap::new(),
@@ -213,16 +220,15 @@ impl Egress {
 
     /// Writes the rules that pass replies on to the node whose Pod they are for.
     ///
-    /// The IPv4 and IPv6 tables do that with the nftables `dup` statement. A netdev table handles what `dup` cannot, or
-    /// everything if the kernel lacks it. A failure to write that table is therefore an error only if there is no `dup`
-    /// for IPv4.
+    /// The IPv4 and IPv6 tables do that with the nftables `dup` statement. A further table, of the netdev family,
+    /// relays large IPv4 replies, and all replies of a family for which the kernel lacks `dup`.
     fn write_relays(
         &mut self,
         filter: &Filter,
         relays: &BTreeMap<IpAddr, Relay>,
         policy: &Policy,
     ) -> Result<(), NetfilterError> {
-        // If there is nothing to relay, the kernel is not asked whether it has `dup`.
+        // If there is nothing to relay, skip the test and assume that the kernel has `dup`.
         let has_dup = Families {
             ipv4: relays.is_empty() || !filter.lacks_dup(Family::Ipv4),
             ipv6: relays.is_empty() || !filter.lacks_dup(Family::Ipv6),
@@ -243,14 +249,19 @@ impl Egress {
                  nft_fwd_netdev and nft_dup_netdev"
             );
         }
+
+        // The netdev table's failure is an error only if IPv4 relaying depends wholly on it. For IPv6, it is only
+        // logged.
         if has_dup.ipv4 { Ok(()) } else { result }
     }
 
     /// Cleans up when the agent stops. The relay rules are removed. The source NAT stays for [`RESTART_TIME`], in case
     /// the agent is only restarting, and the rules of strict Services stay too.
     ///
-    /// Source NAT into WireGuard tunnels is removed at once, because the tunnels end with the agent.
+    /// If any source NAT may lead into a WireGuard tunnel, all source NAT is removed at once, because the tunnels end
+    /// with the agent.
     fn shut_down(&mut self) -> Result<(), NetfilterError> {
+        // A kernel without nftables has nothing to remove.
         let Ok(filter) = &Filter::open() else { return Ok(()) };
         self.relay_tables.remove(filter)?;
         remove_ingress(filter, &self.relay_tables.name)?;
@@ -265,7 +276,7 @@ impl Egress {
             self.nat_tables.remove(filter)?;
         }
 
-        // The NAT rules that remain, if any, expire after this time.
+        // If the NAT tables were kept, make their rules expire. This does nothing for removed tables.
         self.nat_tables.lifetime = Some(RESTART_TIME);
         self.nat_tables.restart_expiry(filter)
     }
@@ -276,9 +287,11 @@ impl Egress {
     /// # Errors
     /// The kernel refused.
     pub fn clear(&mut self) -> anyhow::Result<bool> {
+        // A kernel without nftables has nothing to remove.
         let Ok(filter) = Filter::open() else { return Ok(false) };
         remove_ingress(&filter, &self.relay_tables.name)?;
 
+        // The strict tables are those for `kube-vip.io/egress-strict`.
         let mut found = false;
         for tables in [&mut self.strict_tables, &mut self.nat_tables, &mut self.relay_tables] {
             found |= tables.remove(&filter)?;

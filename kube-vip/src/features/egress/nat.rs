@@ -8,7 +8,7 @@
 
 use std::net::IpAddr;
 
-use super::selection::{match_other_mac, select, skip_cluster};
+use super::selection::{add_selection_rules, match_other_mac, skip_cluster};
 use super::table::{
     ENTRY, IS_UDP, SOURCE_PORT, Writer, chain_name, consecutive_ranges, equals, octets,
     port_within, ports_of_blocks,
@@ -27,7 +27,7 @@ const ROUTING: &str = "routing";
 const STATELESS: &str = "stateless";
 
 /// The mark of connections whose source is rewritten after conntrack.
-const REWRITTEN: [u8; 4] = 0x6c_u32.to_ne_bytes();
+const NEEDS_SOURCE_REWRITE: [u8; 4] = 0x6c_u32.to_ne_bytes();
 
 const IS_OUTBOUND: [Expression<'_>; 2] =
     [Track(ConntrackKey::Direction, Register::One), equals(&[0])];
@@ -36,6 +36,9 @@ const IS_OUTBOUND: [Expression<'_>; 2] =
 /// the Pod's Services, which select by destination, to the chain of a VIP, which translates it.
 pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     let v4 = out.v4;
+
+    // Some UDP flows must keep their source port, so their rules come first. All other flows get a port from the blocks
+    // of 256 that this node has claimed.
     for (vip, blocks) in nat.blocks.iter().filter(|(vip, _)| vip.is_ipv4() == v4) {
         if let Some(ports) = policy.ports.get(vip) {
             translate_keeping_ports(out, *vip, ports);
@@ -47,6 +50,7 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
         // The entry rule is added with the first Pod, so that a table without Pods gets none.
         let is_first_pod = out.declare_chain(ENTRY);
         if is_first_pod {
+            // `UNLESS_EXPIRED` turns the whole table off some time after the agent has stopped.
             out.add_rule_from_parts(ENTRY, &[&UNLESS_EXPIRED, &[Do(Verdict::Goto(PODS))]]);
         }
         write_pod_chain(out, nat, policy, *address, pod);
@@ -76,21 +80,23 @@ fn write_pod_chain(
     }
 }
 
-/// Returns the name of the chain that sends the connections which a Service selects to its VIP's chain. The chain is
-/// written on first use. It skips destinations inside the cluster, unless the rule is `internal`.
+/// Returns the name of a Service's chain, and writes that chain on first use.
+///
+/// The chain passes a connection to the VIP's chain if the Service's annotations select its destination. It skips
+/// destinations inside the cluster, unless the rule is `internal`.
 fn declare_service_chain(out: &mut Writer<'_>, nat: &Nat, rule: &Rule) -> String {
     let chain = format!("service-{}", rule.name);
     if out.declare_chain(&chain) {
         if !rule.internal {
             skip_cluster(out, &chain, &nat.cluster);
         }
-        select(out, &chain, &rule.service, &chain_name("vip", rule.vip));
+        add_selection_rules(out, &chain, &rule.service, &chain_name("vip", rule.vip));
     }
     chain
 }
 
-/// Writes the rules that set the firewall `mark` on the packets of `pod` that the Service selects, so that they are
-/// routed into the WireGuard tunnel of the rule's VIP.
+/// Writes the rules that route a Pod's packets into the WireGuard tunnel of the rule's VIP, by setting the firewall
+/// `mark`. They apply to the destinations that the Service's annotations select.
 ///
 /// The main routing table is not enough: it has only the VIP's network, and may route that to another VIP's tunnel.
 fn route_into_tunnel(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
@@ -107,7 +113,9 @@ fn route_into_tunnel(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, 
     let selection_chain = &format!("route-{}", rule.name);
     if out.declare_chain(selection_chain) {
         skip_cluster(out, selection_chain, &nat.cluster);
-        select(out, selection_chain, &rule.service, marking_chain);
+
+        // Packets to a selected destination go to the marking chain.
+        add_selection_rules(out, selection_chain, &rule.service, marking_chain);
     }
 
     let pod = octets(pod);
@@ -126,10 +134,12 @@ fn translate_keeping_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts
     let vip = &octets(vip);
     let v4 = out.v4;
 
+    // The Service's own ports. `reply_path` says how replies reach the Pod that listens there.
     for (port, reply_path) in &ports.listed {
         translate_service_port(out, chain, vip, *port, *reply_path);
     }
 
+    // The port ranges whose replies arrive at this node.
     for (first, last) in &ports.kept {
         let range = &[first.to_be_bytes(), last.to_be_bytes()];
         out.add_rule_from_parts(
@@ -139,10 +149,11 @@ fn translate_keeping_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts
     }
 }
 
-/// Writes the rules that give `vip` as their source address to the UDP flows that a Service's only Pod sends from the
-/// Service's own `port`, and keep that port. `reply_path` names the Pod, and says how replies reach it.
+/// Writes the source NAT for the UDP flows that a Service's only Pod sends from the Service's own `port`. They get
+/// `vip` as their source address, and keep the port.
 ///
-/// Nothing is written if the Pod is on another node.
+/// `reply_path` has the Pod's address, and says who translates the replies: conntrack (`Tracked`) or the eBPF load
+/// balancer (`Balanced`). Nothing is written if the Pod is on another node.
 fn translate_service_port(
     out: &mut Writer<'_>,
     chain: &str,
@@ -154,30 +165,34 @@ fn translate_service_port(
     let v4 = out.v4;
     let pod = &octets(pod);
     let port_range = &[port.to_be_bytes(); 2];
-    let is_from_pod = [out.source(), equals(pod)];
-    let is_flow = &[&is_from_pod[..], &IS_UDP, &port_within(SOURCE_PORT, port_range)].concat();
+    let match_pod = [out.source(), equals(pod)];
+    let match_flow = &[&match_pod[..], &IS_UDP, &port_within(SOURCE_PORT, port_range)].concat();
 
     if matches!(reply_path, ListedPort::Tracked(_)) {
         // Replies reach conntrack unchanged, so ordinary source NAT works.
-        out.add_rule_from_parts(chain, &[is_flow, &source_nat(v4, vip, port_range)]);
+        out.add_rule_from_parts(chain, &[match_flow, &source_nat(v4, vip, port_range)]);
         return;
     }
 
     // The eBPF load balancer addresses replies to the Pod before conntrack sees them, so conntrack must know the flow
     // by the Pod's address. A NAT to that same address keeps the network plugin from masquerading the flow. The VIP is
     // written into the packets later, after conntrack.
-    let set_mark = [Put(Register::One, &REWRITTEN), SetConnectionMark(Register::One)];
-    out.add_rule_from_parts(chain, &[is_flow, &set_mark, &source_nat(v4, pod, port_range)]);
-    rewrite_source(out, is_flow, vip);
+    let set_mark = [Put(Register::One, &NEEDS_SOURCE_REWRITE), SetConnectionMark(Register::One)];
+    out.add_rule_from_parts(chain, &[match_flow, &set_mark, &source_nat(v4, pod, port_range)]);
+    rewrite_source(out, match_flow, vip);
 }
 
-/// Writes a stateless rule that runs after conntrack and source NAT, and overwrites the source of packets with
-/// `address`. It applies to packets that satisfy `matches`, and whose connection has the mark [`REWRITTEN`].
+/// Writes a stateless rule that sets a packet's source to `address`, after conntrack and source NAT. It applies to
+/// packets that satisfy `matches`, and whose connection has the mark [`NEEDS_SOURCE_REWRITE`].
 fn rewrite_source(out: &mut Writer<'_>, matches: &[Expression<'_>], address: &[u8]) {
     let v4 = out.v4;
     // The position of the source address in the IP header.
     let (offset, length) = if v4 { (12, 4) } else { (8, 16) };
-    let is_marked = [Track(ConntrackKey::Mark, Register::One), equals(&REWRITTEN)];
+    let load_connection_mark = Track(ConntrackKey::Mark, Register::One);
+    let is_marked = [load_connection_mark, equals(&NEEDS_SOURCE_REWRITE)];
+
+    // Put the address into a register, and copy it into the header. The transport checksum covers addresses, so
+    // `is_address` has it updated too.
     let rewrite = [Put(Register::One, address), SetHeader { v4, offset, length, is_address: true }];
 
     out.declare_base_chain(STATELESS, Hook::AfterSourceNat);
@@ -191,7 +206,8 @@ fn source_nat<'a>(
     address: &'a [u8],
     [first, last]: &'a [[u8; 2]; 2],
 ) -> [Expression<'a>; 5] {
-    // The statement reads its arguments from registers. The address takes up to four 32-bit words.
+    // The statement reads each argument from a register of four 32-bit words. `Register::One` is words 0 to 3, and the
+    // next two registers begin at words 4 and 8.
     const ADDRESS: Register = Register::One;
     const FIRST_PORT: Register = Register::Word(4);
     const LAST_PORT: Register = Register::Word(8);
@@ -213,7 +229,9 @@ fn translate_to_blocks(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
 
     let address = octets(vip);
     let block_count = blocks.len() as u32;
-    let load_hash = hash_source(out, address.len() as u32, block_count);
+    let address_length = address.len() as u32;
+    // The hash is a number below `block_count`.
+    let load_hash = hash_source(out, address_length, block_count);
 
     let mut blocks_so_far = 0;
     for (first, last) in consecutive_ranges(blocks) {
@@ -225,8 +243,8 @@ fn translate_to_blocks(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
         if is_last_run {
             out.add_rule(chain, &nat);
         } else {
-            // The kernel compares registers byte by byte. That is right in host byte order too, because only one byte
-            // of these numbers is not zero.
+            // The kernel compares registers byte by byte. Both numbers are below 256, and so differ in only one byte.
+            // The byte order therefore does not matter.
             let limit = blocks_so_far.to_ne_bytes();
             let is_below_limit = [Compare(Register::One, Comparison::Less, &limit)];
             out.add_rule_from_parts(chain, &[&load_hash, &is_below_limit, &nat]);

@@ -78,13 +78,13 @@ pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, poli
 /// Writes the first rules of the table that relays egress replies to other nodes. They accept what is meant for this
 /// node: connections that conntrack knows, new incoming TCP connections and loopback traffic.
 fn accept_local_traffic(out: &mut Writer<'_>) {
-    // Before that, packets without ports are copied to the other nodes, even if conntrack knows them here. A Pod on
-    // another node may talk to the same server in the same protocol, and such a reply does not show which Pod it is
-    // for.
+    // First copy the packets without ports to the other nodes, even if conntrack knows them here. A Pod on another node
+    // may talk to the same server in the same protocol, and such a reply does not show which Pod it is for.
     out.add_rule_from_parts(ENTRY, &[&match_portless(out), &[Do(Jump(PORTLESS_CHAIN))]]);
 
+    let load_conntrack_state = Track(ConntrackKey::State, Register::One);
     let is_known = [
-        Track(ConntrackKey::State, Register::One),
+        load_conntrack_state,
         Mask(Register::One, &ESTABLISHED_OR_RELATED),
         Compare(Register::One, Different, &[0; 4]),
     ];
@@ -106,6 +106,9 @@ pub(super) fn icmp_numbers(out: &Writer<'_>) -> Icmp {
 /// Writes a VIP's chains, which sort its replies by protocol, and relay each to the node that uses its destination port
 /// or ICMP echo ID. An ICMP error goes to the node that sent the packet which it quotes, and the packets of other
 /// protocols are copied to all nodes.
+///
+/// Nodes claim blocks of source ports from a range of claimable ones. "Fixed" ports are the low UDP ports that Pods
+/// keep untranslated.
 fn write_vip_chains(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts) {
     let chains = VipChains::new(vip);
     let icmp = icmp_numbers(out);
@@ -113,7 +116,8 @@ fn write_vip_chains(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &Fi
     out.add_rule(ENTRY, &[out.destination(), equals(&octets(vip)), Do(Goto(&chains.vip))]);
     sort_by_protocol(out, &chains, &icmp);
 
-    // What is not relayed is dropped if it may be a reply for another node, so that the kernel does not reject it.
+    // Each chain first relays what it can. It then drops the packets to ports that another node might use, because this
+    // kernel would answer them with an error.
     relay_by_port(out, &chains.ports, relay, fixed);
     drop_matching(out, &chains.ports, &match_udp_to_fixed_port());
     drop_claimable_ports(out, &chains.ports, DESTINATION_PORT);
@@ -181,15 +185,20 @@ fn match_udp_to_fixed_port() -> Vec<Expression<'static>> {
 /// `fixed` describes the low UDP ports that Pods keep as their source ports instead of having them translated.
 pub(super) fn relay_by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fixed: &FixedPorts) {
     // The ports that the VIP serves stay on this node, except for a UDP port from which a Pod on another node sends.
-    for port in &relay.open_ports {
+    let served_ports = &relay.open_ports;
+    for port in served_ports {
         let number = port.to_be_bytes();
-        let is_to_port = [transport(DESTINATION_PORT, 2), equals(&number)];
+        let load_port = transport(DESTINATION_PORT, number.len() as u32);
+        let is_to_port = [load_port, equals(&number)];
+
+        // `listed` has the Service ports whose only Pod listens on the same number.
         if let Some(ListedPort::Relayed(node)) = fixed.listed.get(port) {
             relay_to_node(out, chain, &[IS_UDP, is_to_port].concat(), *node);
         }
         out.add_rule_from_parts(chain, &[&is_to_port, &[Do(Accept)]]);
     }
 
+    // Each node claims blocks of source ports, and gets the replies to those.
     relay_by_claimed_port(out, chain, DESTINATION_PORT, relay);
 
     // One node, the holder, gets the replies to the low UDP ports that no node has claimed.
@@ -260,7 +269,8 @@ pub(super) fn relay_by_quoted_port(
     }
 }
 
-/// Fills a chain that relays each packet to the node that uses the port at `offset`, and drops it if none does.
+/// Fills a chain that relays each packet to the node that uses its port, and drops it if none does. `offset` is the
+/// position of that port, counted from the start of the transport header.
 fn relay_or_drop_by_port_at(
     out: &mut Writer<'_>,
     chain: &str,
@@ -270,11 +280,12 @@ fn relay_or_drop_by_port_at(
 ) {
     relay_by_claimed_port(out, chain, offset, relay);
 
-    // One node, the holder, uses the low ports that no node has claimed.
-    let is_low_port = port_within(offset, &FIXED_PORTS);
+    // "Fixed" ports are the low ones that Pods may keep untranslated. Those that no node has claimed all belong to one
+    // node, `fixed.holder`.
+    let match_fixed_port = port_within(offset, &FIXED_PORTS);
     match fixed.holder {
-        Some(holder) => relay_to_node(out, chain, &is_low_port, holder),
-        None => drop_matching(out, chain, &is_low_port),
+        Some(holder) => relay_to_node(out, chain, &match_fixed_port, holder),
+        None => drop_matching(out, chain, &match_fixed_port),
     }
 
     let any_packet = &[];
@@ -345,11 +356,13 @@ fn write_node_chain(out: &mut Writer<'_>, chain: &str, node: IpAddr) {
 fn copy_to_all_nodes(out: &mut Writer<'_>, chain: &str, vip: IpAddr, relay: &Relay) {
     if !relay.nodes.is_empty() {
         let copy_chain = &format!("{chain}-copies");
+
+        // `match_once_by_ttl` lowers the TTL to a value that it no longer matches, so that no copy is copied again.
         let copy_once = [&match_once_by_ttl(out)[..], &[Do(Jump(copy_chain))]].concat();
         out.add_rule(chain, &copy_once);
 
-        // Packets that this node's conntrack knows are accepted before they reach `chain`. `PORTLESS_CHAIN` runs
-        // earlier, and copies them too.
+        // A packet that this node's conntrack knows is accepted before it reaches `chain`, but must be copied too. So
+        // add the same rule to `PORTLESS_CHAIN`, which runs before that.
         let address = octets(vip);
         let is_to_vip = [out.destination(), equals(&address)];
         out.add_rule_from_parts(PORTLESS_CHAIN, &[&is_to_vip, &copy_once]);

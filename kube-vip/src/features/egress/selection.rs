@@ -39,7 +39,12 @@ pub(super) fn match_other_mac(
 
 /// Writes the rules of `chain` that send a connection to the chain `target` if the Service's annotations select its
 /// destination. Other connections return to the calling chain.
-pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService, target: &str) {
+pub(super) fn add_selection_rules(
+    out: &mut Writer<'_>,
+    chain: &str,
+    service: &EgressService,
+    target: &str,
+) {
     if let Some(api_server) = service.api_server
         && api_server.is_ipv4() == out.v4
     {
@@ -72,15 +77,13 @@ pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService,
 /// Adds a rule that returns from `chain` if the connection's destination was `address` before any NAT, such as that of
 /// the service proxy.
 fn exempt_original_destination(out: &mut Writer<'_>, chain: &str, address: IpAddr) {
-    let original_destination = if out.v4 { ConntrackKey::OriginalDestination4 } else { ConntrackKey::OriginalDestination6 };
-    out.add_rule(
-        chain,
-        &[
-            Track(original_destination, Register::One),
-            equals(&octets(address)),
-            Do(Verdict::Return),
-        ],
-    );
+    let original_destination = if out.v4 {
+        ConntrackKey::OriginalDestination4
+    } else {
+        ConntrackKey::OriginalDestination6
+    };
+    let load_from_conntrack = Track(original_destination, Register::One);
+    out.add_rule(chain, &[load_from_conntrack, equals(&octets(address)), Do(Verdict::Return)]);
 }
 
 /// Adds a rule to `chain` for each of the `networks` of the writer's IP family. It applies `verdict` if the address

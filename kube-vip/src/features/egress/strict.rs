@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use super::selection::{match_networks, match_other_mac, select, skip_cluster};
+use super::selection::{add_selection_rules, match_networks, match_other_mac, skip_cluster};
 use super::table::{ENTRY, Writer, chain_name, equals, octets};
 use crate::linux::netfilter::Expression::{Count, Do, Load};
 use crate::linux::netfilter::Verdict::{Accept, Drop, Goto, Jump};
@@ -21,11 +21,12 @@ const DROPPED: &str = "dropped";
 /// another address than the VIP. The rules see only connections that source NAT has not translated.
 ///
 /// They drop such a connection if a strict Service selects it. They also drop it if it comes from an unknown address in
-/// a Pod network (`strict.held`), which may be a new Pod of such a Service.
+/// a Pod network, which may be a new Pod of such a Service.
 pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
     let v4 = out.v4;
     let pods: Vec<_> = strict.pods.iter().filter(|(address, _)| address.is_ipv4() == v4).collect();
-    let has_pod_networks = strict.held.iter().any(|network| network.addr().is_ipv4() == v4);
+    let pod_networks = &strict.held;
+    let has_pod_networks = pod_networks.iter().any(|network| network.addr().is_ipv4() == v4);
     if pods.is_empty() && !has_pod_networks {
         return;
     }
@@ -36,32 +37,40 @@ pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
         ENTRY,
         &[Load(Meta::InputInterface, Register::One), equals(&no_interface), Do(Accept)],
     );
+
+    // Accept the connections that stay inside the cluster.
     skip_cluster(out, ENTRY, &strict.cluster);
 
     for (address, pod) in pods {
         write_pod_chain(out, *address, pod);
     }
 
-    // Any other source is unknown. The rule that leads to dropping it expires unless an agent refreshes it, because new
-    // Pods would otherwise stay blocked for ever.
+    // Any other source is unknown.
     out.add_rule(ENTRY, &[Do(Goto(UNKNOWN))]);
+
+    // Drop it if it lies in a Pod network. This rule expires unless an agent refreshes it, so that new Pods do not stay
+    // blocked for ever.
     out.add_rule_from_parts(UNKNOWN, &[&UNLESS_EXPIRED, &[Do(Goto(POD_NETWORKS))]]);
-    match_networks(out, POD_NETWORKS, out.source(), &strict.held, Goto(DROPPED));
+    match_networks(out, POD_NETWORKS, out.source(), pod_networks, Goto(DROPPED));
     out.add_rule(DROPPED, &[Count, Do(Drop)]);
 }
 
-/// Writes the chain that drops the untranslated connections of the Pod at `address` if one of its Services with
-/// `kube-vip.io/egress-strict` selects them. A sender with another MAC address than the Pod's counts as unknown.
+/// Writes the chain that drops the connections of the Pod at `address` if one of its Services with
+/// `kube-vip.io/egress-strict` selects them. This table sees only connections that source NAT has not translated.
 fn write_pod_chain(out: &mut Writer<'_>, address: IpAddr, pod: &StrictPod) {
     let pod_chain = &chain_name("pod", address);
-    out.add_rule(ENTRY, &[out.source(), equals(&octets(address)), Do(Goto(pod_chain))]);
+    let load_source_address = out.source();
+    out.add_rule(ENTRY, &[load_source_address, equals(&octets(address)), Do(Goto(pod_chain))]);
+
+    // A sender with another MAC address has only reused the Pod's IP address. The chain `UNKNOWN` drops its connections
+    // if it is in a Pod network.
     match_other_mac(out, pod_chain, pod.mac, Goto(UNKNOWN));
 
     for (name, service) in &pod.services {
         let service_chain = &format!("service-{name}");
         let is_new_chain = out.declare_chain(service_chain);
         if is_new_chain {
-            select(out, service_chain, service, DROPPED);
+            add_selection_rules(out, service_chain, service, DROPPED);
         }
         out.add_rule(pod_chain, &[Do(Jump(service_chain))]);
     }

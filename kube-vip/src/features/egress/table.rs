@@ -96,8 +96,8 @@ impl Tables {
                 old_chains.clear();
             }
 
-            // The table is recreated only if its chains are unknown, and otherwise they are emptied and refilled. While
-            // a base chain is replaced, a packet can pass without meeting either the old or the new one.
+            // Recreate the table only if its chains are unknown, because a packet can slip through while a base chain
+            // is being replaced. Known chains are emptied and refilled instead.
             let mut writer = Writer::new(table);
             if old_chains.is_empty() {
                 if exists {
@@ -105,6 +105,8 @@ impl Tables {
                 }
                 add_empty_table(&mut writer.batch, table, self.hook);
             }
+
+            // Restart the timer after which the expiring rules stop matching.
             expiry::refresh(&mut writer.batch, table, self.lifetime);
             for chain in &old_chains {
                 writer.batch.flush_chain(table, chain);
@@ -112,6 +114,7 @@ impl Tables {
 
             rules(&mut writer);
 
+            // Without rules, the batch is discarded, because the table should not exist.
             let has_rules = !writer.chains.is_empty();
             if has_rules {
                 *remembered_chains = Some(writer.commit(filter, &old_chains)?);

@@ -26,7 +26,8 @@ const MIN_RETRY: Duration = Duration::from_millis(100);
 const MAX_RETRY: Duration = Duration::from_secs(60);
 
 /// The start of each event's text.
-const CAUSE: &str = "with policy Local, only an owner with a Pod can serve it here";
+const ONLY_AN_OWNER_WITH_A_POD_CAN_SERVE: &str =
+    "with policy Local, only an owner with a Pod can serve it here";
 
 /// With their UIDs.
 type Stranded = BTreeMap<Name, Arc<str>>;
@@ -132,7 +133,7 @@ impl LeaseRequester {
 
     /// Logs that a Service gets its own Lease, and sends that as an event.
     fn report_success(&self, name: &Name, uid: &Arc<str>) {
-        let note = format!("{CAUSE}, so it gets a Lease of its own");
+        let note = format!("{ONLY_AN_OWNER_WITH_A_POD_CAN_SERVE}, so it gets a Lease of its own");
         info!(service = %name, "{note}");
 
         self.events.tell(Event {
@@ -144,9 +145,12 @@ impl LeaseRequester {
         });
     }
 
-    /// Logs why a Service cannot get its own Lease, and sends that as a warning event.
+    /// Logs why a Service cannot get its own Lease, and sends that as a Kubernetes warning event.
+    ///
+    /// Without such a Lease, the address stays on a node that has none of the Service's Pods. The event's reason is
+    /// therefore `NoLocalEndpoints`.
     fn report_refusal(&self, name: &Name, uid: &Arc<str>, error: &FollowError) {
-        let note = format!("{CAUSE}, but {error}");
+        let note = format!("{ONLY_AN_OWNER_WITH_A_POD_CAN_SERVE}, but {error}");
         warn!(service = %name, "{note}");
 
         self.events.tell(Event {

@@ -36,6 +36,9 @@ pub(super) struct PodRedirects {
 impl Driver for PodRedirects {
     /// Writes the nftables table that drops ICMPv6 redirects on the Pod bridges, if those have changed. The periodic
     /// comparison with the kernel (an audit) also restores a table that is missing or could not be written.
+    ///
+    /// `build` is the first phase of a reconciliation, and `transition` has its inputs. Nothing here is asynchronous,
+    /// so it returns an empty future (`done`).
     fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
         // The plan has no bridges once the last IPv6 Service is gone. The table is not removed then, because the
         // service proxy keeps handling that Service's connections a little longer.

@@ -41,14 +41,14 @@ impl Feature for Pools {
         warnings
     }
 
-    /// Adds the usage and the problems of the address pools to the status, unless it is only about certain Services.
+    /// Adds the usage and the problems of the address pools to the status. If the user has asked about only certain
+    /// Services, an empty report is added instead.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let services = self.inputs.services.borrow().clone().unwrap_or_default();
 
         let mut report = PoolsStatus::default();
-        if applied.selection.is_none()
-            && let Some(policy) = &*self.inputs.policy.borrow()
-        {
+        let is_full_status = applied.selection.is_none();
+        if is_full_status && let Some(policy) = &*self.inputs.policy.borrow() {
             let ingress = services.values().flat_map(|service| &service.ingress);
             let used_addresses = ingress.filter_map(Ingress::address);
             report.usage = policy.usage(&used_addresses.collect());

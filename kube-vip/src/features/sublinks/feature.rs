@@ -30,16 +30,18 @@ impl Driver for Sublinks {
         })
     }
 
-    /// Restores the VLAN links' routes, and deletes the links that are no longer needed, in the last phase of a
-    /// reconciliation.
+    /// Returns the future for the last phase of a reconciliation (`retire`). It restores the VLAN links' routes, and
+    /// deletes the links that are no longer needed.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
         Box::pin(async {
+            // The kernel deletes a link's routes with its last IPv4 address, and this host may just have given up a
+            // VIP.
             self.restore_routes().await;
-            // `Self::retire` is the inherent method of `Sublinks`.
+            // This is no recursion: the inherent method of the same name deletes the links.
             outcome.fail(Self::retire(self, &transition.to.network).await.err());
         })
     }

@@ -22,8 +22,9 @@ fn table_name(instance: &str) -> String {
 
 /// Creates, unless it exists, the nftables table that keeps IPv6 quiet on this instance's macvlan and VLAN links.
 ///
-/// It drops incoming router advertisements, which would route the node's own traffic through such a link. On macvlans
-/// it also drops all output but neighbour discovery, because any frame would attract the MAC address to this host.
+/// It drops incoming router advertisements, which would route the node's own traffic through such a link. It also drops
+/// a macvlan's output. Its MAC address moves between hosts, and any frame from a former owner would make the switches
+/// send the traffic there. Neighbour discovery is exempt, because other rules already restrict that to the VIP's owner.
 pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), NetfilterError> {
     let filter = Filter::open()?;
     let table = Table { family: Family::Ipv6, name: &table_name(instance) };
@@ -79,6 +80,8 @@ fn equals(value: &[u8]) -> Expression<'_> {
 }
 
 /// Deletes this instance's nftables table for macvlan and VLAN links, if it exists.
+///
+/// There is only an IPv6 table, because its rules only silence the kernel's IPv6 stack.
 pub(super) fn remove(instance: &str) -> Result<(), NetfilterError> {
     let table = Table { family: Family::Ipv6, name: &table_name(instance) };
     // A kernel without nftables has nothing to remove.

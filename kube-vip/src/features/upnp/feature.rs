@@ -44,16 +44,21 @@ impl Feature for Upnp {
 
         let mut upnp = Self::new(cluster.events());
         let shared = Arc::clone(&upnp.ports.shared);
+
+        // Make the forwarded ports part of the configuration that the planner sees.
         cluster.publisher.publish(shared.forwards.subscribe());
 
-        // The scope keeps the records of installations apart that differ in their class or namespace.
+        // Installations with another class or namespace may share the store. The scope separates their records.
         let namespace = settings.namespace.as_deref().unwrap_or_default();
         let scope = format!("{} {namespace}", settings.class.name);
         let store = cluster.store(STORE, &settings.lease)?;
         upnp.tasks.spawn(shared.records.clone().share(store, scope));
         upnp.tasks.spawn(orphans::run(shared));
 
+        // Reconcile whenever a gateway's external address changes.
         startup.watch(upnp.external_addresses());
+
+        // A mapping can be deleted only from its VIP, so UPnP must see each configuration before the VIP is removed.
         intercept_config_changes(upnp.ports(), startup);
         Ok(Some(upnp))
     }

@@ -121,6 +121,7 @@ impl Mapper {
 
         let mut next_round_at = Instant::now() + CHECK_INTERVAL;
         for renew_at in self.mappings.values().map(Mapping::renew_at) {
+            // A renewal that is still overdue was not made in this round. Waking up for it would cause a busy loop.
             if renew_at > Instant::now() {
                 next_round_at = next_round_at.min(renew_at);
             }
@@ -232,6 +233,7 @@ impl Mapper {
         self.external = gateway.external_address().await?;
         let has_lost_mappings = self.check_for_lost_mappings(&gateway).await?;
 
+        // The ports to open, each as `(record, request, was_recorded_before)`.
         let mut due = Vec::new();
         for (port, request) in requests {
             if !is_retry_due && self.refusals.contains_key(port) {
@@ -240,9 +242,10 @@ impl Mapper {
 
             let record = self.build_record(&gateway, *port, request);
             let was_recorded_before = shared.records.contains(&record);
-            // This fails if the number of records is at its limit.
-            let is_recorded = shared.records.insert(&record);
-            if is_recorded && (has_lost_mappings || self.is_due(*port, request)) {
+            // `insert` returns false only if the number of records is at its limit. The port then stays closed, and its
+            // status says why.
+            let has_record = shared.records.insert(&record);
+            if has_record && (has_lost_mappings || self.is_due(*port, request)) {
                 due.push((record, request, was_recorded_before));
             }
         }
@@ -290,14 +293,14 @@ impl Mapper {
     }
 
     /// Builds the record that says that `port` may be open on `gateway`. It has the lease time that was last granted,
-    /// or else the requested one. A lease of 0 means that the mapping may be permanent.
+    /// or else the requested one. In the record, a lease of 0 means that the mapping may be permanent.
     fn build_record(&self, gateway: &Gateway, port: Port, request: &Request) -> Record {
         const ONE_WEEK: Duration = Duration::from_hours(7 * 24);
 
         let lease = self.mappings.get(&port).map_or(request.lease, |mapping| mapping.forward.lease);
-        // A lease of a week stands for a permanent mapping, the only kind that some gateways have for IPv4. IPv6
-        // pinholes always expire.
-        let is_permanent = self.vip.is_ipv4() && lease >= ONE_WEEK;
+        // Some gateways grant only permanent IPv4 mappings. The UPnP client reports those with the longest lease, a
+        // week, so such a lease may really be permanent. IPv6 pinholes always expire.
+        let may_be_permanent = self.vip.is_ipv4() && lease >= ONE_WEEK;
 
         Record {
             address: self.vip,
@@ -306,7 +309,7 @@ impl Mapper {
             protocol: port.protocol.to_owned(),
             service: request.service.to_string(),
             interface: request.interface.clone(),
-            lease: if is_permanent { 0 } else { lease.as_secs() },
+            lease: if may_be_permanent { 0 } else { lease.as_secs() },
         }
     }
 

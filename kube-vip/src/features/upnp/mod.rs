@@ -99,11 +99,16 @@ impl Upnp {
     /// Creates an idle driver.
     pub fn new(events: Events) -> Self {
         let shared = Shared {
+            // The ports that the configuration asks to forward.
             requests: watch::Sender::default(),
             reports: watch::Sender::default(),
+            // Each Service's address on the gateway's outside.
             external: watch::Sender::default(),
+            // What the planner is told about the forwarded ports.
             forwards: watch::Sender::default(),
+            // The ports that may be open on a gateway, shared with the other nodes.
             records: Records::default(),
+            // The former VIPs that may still have open ports.
             orphans: watch::Sender::default(),
             gateway_permits: Semaphore::new(CONCURRENCY),
             events,
@@ -163,9 +168,10 @@ impl Upnp {
 }
 
 impl Ports {
-    /// Passes the ports that `config` asks to forward to the tasks that maintain the mappings. It then waits briefly
-    /// until they have deleted the mappings that are no longer asked for, which they can do only while this host has
-    /// the VIP.
+    /// Passes the ports that `config` asks to forward to the tasks that maintain the mappings. Then waits briefly until
+    /// they have deleted the other mappings.
+    ///
+    /// Call this before applying `config`, which may remove VIPs. A mapping can be deleted only from its VIP.
     pub async fn configure(&self, config: &Config) {
         let requests = requested_ports(config);
         let has_changed = send_if_changed(&self.shared.requests, requests.clone());
@@ -174,14 +180,14 @@ impl Ports {
         }
 
         let mut reports = self.shared.reports.subscribe();
-        let deleted = reports.wait_for(|reports| are_all_mappings_requested(reports, &requests));
+        let deleted = reports.wait_for(|reports| has_no_unwanted_mapping(reports, &requests));
         // A timeout is harmless: each open port stays on record until it is closed, so its deletion is retried.
         let _ = timeout(REMOVAL_TIMEOUT, deleted).await;
     }
 }
 
 /// Whether every port that the `reports` show as mapped is still among the `requests`, so that none awaits deletion.
-fn are_all_mappings_requested(
+fn has_no_unwanted_mapping(
     reports: &BTreeMap<IpAddr, Report>,
     requests: &BTreeMap<IpAddr, BTreeMap<Port, Request>>,
 ) -> bool {

@@ -29,8 +29,10 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(120);
 /// The addresses that no Service uses, each with this node's own address on its link.
 pub(super) type Orphans = BTreeMap<IpAddr, Option<Interface>>;
 
-/// Finds the orphans: addresses that may still have open ports on a UPnP gateway, but are no longer VIPs, or are so
-/// only to have those ports closed. Each comes with the local interface on its subnet, if any.
+/// Finds the orphans: former VIPs that may still have open ports on a UPnP gateway. Each comes with the local interface
+/// on its subnet, if any.
+///
+/// An orphan is briefly made a VIP again to close its ports. It still counts as an orphan then.
 pub(super) fn find(view: &View, records: &[Record]) -> Orphans {
     let config = &view.config;
     let mut orphans = Orphans::new();
@@ -82,7 +84,7 @@ impl Schedule {
 /// to.
 ///
 /// It asks the gateway about one address at a time. A gateway may delete a mapping only at the request of its target,
-/// so an address with open ports is published to be made a VIP again for a moment.
+/// so this task asks the planner to make an address with open ports a VIP again for a moment.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut schedules = BTreeMap::<IpAddr, Schedule>::new();
     loop {
@@ -98,7 +100,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
         if let Some((address, schedule)) = earliest
             && schedule.check_at <= Instant::now()
         {
-            let needs_address = check_ports(&shared, *address, orphans[address]).await;
+            let local_interface = orphans[address];
+            let needs_address =
+                check_if_address_is_needed(&shared, *address, local_interface).await;
             schedule.note_check(needs_address);
         }
 
@@ -145,9 +149,14 @@ fn publish(shared: &Shared, schedules: &BTreeMap<IpAddr, Schedule>) {
 /// Asks the UPnP gateways about the recorded ports of an `address` that no Service uses any more, and forgets those
 /// that are closed. The others are reported as failures to close.
 ///
-/// Returns whether this cluster should take the address again, because a port may still be open and the gateway would
-/// accept its deletion only from there.
-async fn check_ports(shared: &Shared, address: IpAddr, interface: Option<Interface>) -> bool {
+/// Returns whether this cluster should take the address again. That is so if a port may still be open, because a
+/// gateway may accept the deletion only from that address.
+async fn check_if_address_is_needed(
+    shared: &Shared,
+    address: IpAddr,
+    interface: Option<Interface>,
+) -> bool {
+    /// Why a port is still open although its gateway answers: "it" is the deletion.
     const NEEDS_ADDRESS: &str =
         "it needs that address; if another host has it, delete the mapping on the router";
 
@@ -160,14 +169,14 @@ async fn check_ports(shared: &Shared, address: IpAddr, interface: Option<Interfa
         let result = forget_closed(shared, same_gateway, interface).await;
         let has_gateway_answered = result.is_ok();
 
-        // The records that remain are of ports that may still be open.
+        // `forget_closed` has removed the records of the closed ports. The loop below visits the others.
         let why_still_open = match &result {
             Ok(()) => NEEDS_ADDRESS.to_owned(),
             Err(error) => error.to_string(),
         };
         for record in same_gateway.iter().filter(|record| shared.records.contains(record)) {
             shared.records.note_close_failure(record, &why_still_open);
-            // Taking the address is of no use while the gateway does not answer.
+            // This port may still be open. Taking the address helps only if the gateway answers.
             needs_address |= has_gateway_answered;
         }
     }

@@ -23,6 +23,9 @@ const MAX_REMOVALS: usize = 16;
 impl Driver for Tunnels {
     /// Creates the planned WireGuard devices and their nftables rules, in the first phase of a reconciliation. It also
     /// sends an event for each Service whose tunnel is on this host while its Pods are not.
+    ///
+    /// The returned future does the work on the devices. In an audit, the periodic comparison with the kernel, it also
+    /// restores deleted rules.
     fn build<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -32,34 +35,34 @@ impl Driver for Tunnels {
         let stranded = stranded_services(transition.view, &transition.to.wireguard);
         outcome.events.extend(self.events.due_events(transition.config, &stranded));
 
-        // `Self::build` is the inherent method of `Tunnels`.
+        // This is no recursion: the inherent method of the same name creates the devices and rules.
         Box::pin(Self::build(self, &transition.to.wireguard, transition.is_audit))
     }
 
-    /// Completes the tunnels in the last phase of a reconciliation (`retire`), when their addresses and the load
-    /// balancer are in place.
+    /// Connects the planned tunnels, and deletes the devices of former ones. This happens in the last phase of a
+    /// reconciliation, which is called `retire`, because the addresses and the load balancer must be in place.
     ///
-    /// It first writes the fence, the nftables rules that let a tunnel send only while this host owns its VIP. It then
-    /// connects the planned tunnels, and deletes the devices of former ones.
+    /// It first writes the fence, the nftables rules that let a tunnel send only while this host owns its VIP. An
+    /// audit, the periodic comparison with the kernel, also repairs running tunnels.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
-        let Transition { config, to, fence, is_audit, .. } = *transition;
+        let Transition { config, to: desired, fence, is_audit, .. } = *transition;
         if config.wireguard.is_some()
             && let Err(error) =
-                block_in_place(|| fence.fence_tunnels(&config.instance, &to.wireguard.ports))
+                block_in_place(|| fence.fence_tunnels(&config.instance, &desired.wireguard.ports))
         {
             outcome.fail_with([format!("failed to fence WireGuard tunnels: {error}")]);
         }
 
         Box::pin(async move {
-            self.connect(&to.wireguard, is_audit, |vip| fence.is_tunnel_open(vip)).await;
+            self.connect(&desired.wireguard, is_audit, |vip| fence.is_tunnel_open(vip)).await;
             outcome.fail_with(self.errors().map(|(_, error)| error.clone()));
 
-            // `Self::retire` is the inherent method of `Tunnels`, which deletes devices.
-            let stale = to.wireguard.stale.iter().take(MAX_REMOVALS);
+            // This is no recursion: the inherent method of the same name deletes the devices.
+            let stale = desired.wireguard.stale.iter().take(MAX_REMOVALS);
             outcome.fail(Self::retire(self, stale).await.err());
         })
     }
@@ -74,10 +77,13 @@ impl Driver for Tunnels {
         let remove_tunnels_and_fence = async {
             let links = links::snapshot().await?;
             self.clear(&links).await?;
+            // The tunnels are gone. Despite its name, this removes only their fence.
             anyhow::Ok(fence.close_tunnels()?)
         };
         Box::pin(async {
             let result = remove_tunnels_and_fence.await;
+
+            // `fail` takes an optional error, and records nothing for `None`.
             outcome.fail(result.context("failed to remove WireGuard tunnels").err());
         })
     }
@@ -94,6 +100,8 @@ impl Feature for Tunnels {
 
     /// Why WireGuard keeps the agent from being ready: a configuration error has left it without a tunnel that it
     /// needs, or a tunnel is down.
+    ///
+    /// Returns `None` if there is no error to report. A missing tunnel counts only if the configuration has an error.
     fn unready(&self, applied: &Applied<'_>) -> Option<Condition> {
         let wireguard = applied.config.wireguard.as_ref()?;
         let lacks_tunnel =
@@ -104,7 +112,7 @@ impl Feature for Tunnels {
         } else {
             wireguard.tunnels.values().find_map(|tunnel| tunnel_status(self, applied, tunnel).error)
         };
-        Some(Code::FeatureFailed.about(HOST, error?))
+        error.map(|error| Code::FeatureFailed.about(HOST, error))
     }
 
     /// Reports each error in the WireGuard configuration. They count as errors while the agent is not ready, and

@@ -276,7 +276,8 @@ impl Tunnels {
         }
         let plan = WireGuardPlan { stale, ..WireGuardPlan::default() };
 
-        // Applying a plan without tunnels disconnects the devices, and deletes the nftables tables.
+        // `build` applies a plan. For one without tunnels, it disconnects the devices and deletes the nftables tables.
+        // `is_audit` makes no difference then.
         let is_audit = true;
         self.build(&plan, is_audit).await;
 
@@ -324,15 +325,19 @@ impl Session {
             && options == self.options
     }
 
-    /// Reads the device's counters, forces a handshake if the hub has been silent, and fails if the tunnel is down.
+    /// Reads the device's counters, and fails if the tunnel is down. Forces a handshake if the tunnel's only peer, the
+    /// hub, has been silent.
     async fn check(&mut self) -> anyhow::Result<()> {
         let Tunnel { name, peer: (host, port), .. } = &*self.config;
+
+        // The result is `Ok(None)` if the device has no peer.
         let result = device::stats(name, self.device).await;
         self.stats = match &result {
             Ok(stats) => *stats,
             Err(_) => None,
         };
-        let stats = result?.context("another program has removed its peer")?;
+        let peer_stats = result?;
+        let stats = peer_stats.context("another program has removed its peer")?;
 
         let now = Instant::now();
         self.liveness.observe(stats, now);

@@ -27,36 +27,38 @@ use crate::linux::netfilter::{
 };
 use crate::plan::OwnedTunnel;
 
-const ONE: Register = Register::One;
+/// The nftables register through which each expression passes its value to the next.
+const REGISTER: Register = Register::One;
 const ACCEPT: Expression<'_> = Do(Verdict::Accept);
 const DROP: Expression<'_> = Do(Verdict::Drop);
 
 const IS_SYN: [Expression<'_>; 5] = [
-    Load(Meta::Transport, ONE),
+    Load(Meta::Transport, REGISTER),
     equals(&[6]),
-    Segment { offset: 13, length: 1, to: ONE },
-    Mask(ONE, &[2]),
+    Segment { offset: 13, length: 1, to: REGISTER },
+    Mask(REGISTER, &[2]),
     equals(&[2]),
 ];
-const IS_REPLY: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, ONE), equals(&[1])];
+const IS_REPLY: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, REGISTER), equals(&[1])];
 const IS_ESTABLISHED_OR_RELATED: [Expression<'_>; 3] = [
-    Track(ConntrackKey::State, ONE),
-    Mask(ONE, &6_u32.to_ne_bytes()),
-    Compare(ONE, Comparison::Different, &[0; 4]),
+    Track(ConntrackKey::State, REGISTER),
+    Mask(REGISTER, &6_u32.to_ne_bytes()),
+    Compare(REGISTER, Comparison::Different, &[0; 4]),
 ];
 
-const IS_NEW: [Expression<'_>; 2] = [Track(ConntrackKey::State, ONE), equals(&NEW.to_ne_bytes())];
+const IS_NEW: [Expression<'_>; 2] =
+    [Track(ConntrackKey::State, REGISTER), equals(&NEW.to_ne_bytes())];
 /// `IPS_DST_NAT`.
 const IS_TRANSLATED: [Expression<'_>; 3] = [
-    Track(ConntrackKey::Status, ONE),
-    Mask(ONE, &0x20_u32.to_ne_bytes()),
-    Compare(ONE, Comparison::Different, &[0; 4]),
+    Track(ConntrackKey::Status, REGISTER),
+    Mask(REGISTER, &0x20_u32.to_ne_bytes()),
+    Compare(REGISTER, Comparison::Different, &[0; 4]),
 ];
 /// IPVS serves these without destination NAT.
 const IS_NODE_PORT: [Expression<'_>; 3] = [
-    Segment { offset: 2, length: 2, to: ONE },
-    Compare(ONE, Comparison::AtLeast, &30000_u16.to_be_bytes()),
-    Compare(ONE, Comparison::AtMost, &32767_u16.to_be_bytes()),
+    Segment { offset: 2, length: 2, to: REGISTER },
+    Compare(REGISTER, Comparison::AtLeast, &30000_u16.to_be_bytes()),
+    Compare(REGISTER, Comparison::AtMost, &32767_u16.to_be_bytes()),
 ];
 
 /// The packet priority by which the eBPF programs label what they pass from a device without Ethernet.
@@ -171,7 +173,7 @@ fn tunnels_of(family: Family, tunnels: &Tunnels) -> Vec<DeviceTunnel<'_>> {
 }
 
 const fn equals(value: &[u8]) -> Expression<'_> {
-    Compare(ONE, Comparison::Equal, value)
+    Compare(REGISTER, Comparison::Equal, value)
 }
 
 /// Adds an nftables set of `ports`, each an address, port number and protocol. Returns its name, which is made of
@@ -193,7 +195,7 @@ fn add_port_set(
 }
 
 fn set_priority(priority: &[u8]) -> [Expression<'_>; 2] {
-    [Put(ONE, priority), SetPriority(ONE)]
+    [Put(REGISTER, priority), SetPriority(REGISTER)]
 }
 
 /// Adds the sets and rules for one tunnel, whose device has the interface `index`. They admit only the tunnel's
@@ -211,10 +213,11 @@ fn add_tunnel_rules(
     let vip = tunnel.config.vip.addr();
     let index = index.to_ne_bytes();
     let mark = u32::from(options.mark).to_ne_bytes();
-    let from_tunnel = &[Load(Meta::InputInterface, ONE), equals(&index)];
-    let set_mark = &[Put(ONE, &mark), SetMark(ONE)];
+    let from_tunnel = &[Load(Meta::InputInterface, REGISTER), equals(&index)];
+    let set_mark = &[Put(REGISTER, &mark), SetMark(REGISTER)];
 
-    // With the mark, a firewall's reverse path check uses the tunnel's routing table.
+    // The chain `early` runs first in prerouting. With the mark, a firewall's reverse path check uses the tunnel's
+    // routing table.
     add_rule(batch, table, "early", &[from_tunnel, set_mark]);
 
     add_admission_rules(batch, table, from_tunnel, vip, &balanced_ports, options);
@@ -227,7 +230,7 @@ fn add_tunnel_rules(
         batch,
         table,
         "leaving",
-        &[from_tunnel, load_destination, &[In(ONE, &local_pods), ACCEPT]],
+        &[from_tunnel, load_destination, &[In(REGISTER, &local_pods), ACCEPT]],
     );
     add_rule(batch, table, "leaving", &[from_tunnel, &[Masquerade]]);
 }
@@ -235,8 +238,9 @@ fn add_tunnel_rules(
 /// Adds the rules that drop the packets from a WireGuard tunnel, except those for the load balancer's ports (the set
 /// `balanced_ports`), known connections, ICMP and, if enabled, the host's own ports.
 ///
-/// A packet for one of the load balancer's ports is labelled by setting its priority to [`BALANCED`]. The packets that
-/// the eBPF programs have passed on arrive with that label.
+/// A packet for one of the load balancer's ports is labelled by setting its priority to [`BALANCED`]. A later chain
+/// drops the new NAT connections that lack the label. Packets that the eBPF programs have already addressed to a
+/// backend arrive with it.
 fn add_admission_rules(
     batch: &mut Batch,
     table: Table<'_>,
@@ -253,20 +257,21 @@ fn add_admission_rules(
     let load_destination = destination(vip.is_ipv4());
     let [load_destination_address, ..] = load_destination;
     let to_vip = &[load_destination_address, equals(&address)];
-    let to_balanced_port = &[&load_destination[..], &[In(ONE, balanced_ports)]].concat();
-    let has_label = &[Load(Meta::Priority, ONE), equals(&BALANCED)];
-    let is_icmp = &[Load(Meta::Transport, ONE), equals(&icmp)];
+    let to_balanced_port = &[&load_destination[..], &[In(REGISTER, balanced_ports)]].concat();
+    let has_label = &[Load(Meta::Priority, REGISTER), equals(&BALANCED)];
+    let is_icmp = &[Load(Meta::Transport, REGISTER), equals(&icmp)];
     let set_label = &set_priority(&BALANCED);
     let clear_label = &set_priority(&NO_LABEL);
 
     let mut add = |parts: &[&[Expression<'_>]]| add_rule(batch, table, "admit", parts);
 
+    // The first rule labels packets to the VIP. The second accepts those, and also those that arrive labelled.
     add(&[from_tunnel, to_vip, to_balanced_port, set_label]);
     add(&[from_tunnel, has_label, to_balanced_port, &[ACCEPT]]);
     add(&[from_tunnel, has_label, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
 
-    // A rule runs from left to right, so this one clears the label of every remaining packet, even if it then fails to
-    // match.
+    // The remaining packets are not for the load balancer, so the later chain must see no label. A rule runs from left
+    // to right, so this one clears the label of every remaining packet, even if it then fails to match.
     add(&[from_tunnel, clear_label, to_vip, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
     add(&[from_tunnel, to_vip, is_icmp, &[ACCEPT]]);
     if options.host_ports {
@@ -280,6 +285,9 @@ fn add_admission_rules(
 /// Adds the rules that run after destination NAT. They mark each connection from a WireGuard tunnel, so that its
 /// replies are routed into the tunnel, and clamp its MSS in both directions. They also drop the new connections that
 /// were translated although they are not for the load balancer.
+///
+/// The chain `late` runs last in prerouting. Before it, the packets for the load balancer have been labelled by setting
+/// their priority.
 fn add_reply_rules(
     batch: &mut Batch,
     table: Table<'_>,
@@ -292,20 +300,23 @@ fn add_reply_rules(
     let headers_length = if vip.is_ipv4() { 40 } else { 60 };
     let mss = (options.mtu - headers_length).to_be_bytes();
 
-    let lacks_label = &[Load(Meta::Priority, ONE), equals(&NO_LABEL)];
-    let has_connection_mark = &[Track(ConntrackKey::Mark, ONE), equals(&mark)];
-    let set_mark = &[Put(ONE, &mark), SetMark(ONE)];
-    let set_connection_mark = &[Put(ONE, &mark), SetConnectionMark(ONE)];
-    let clear_mark_and_label = &[Put(ONE, &[0; 4]), SetMark(ONE), SetPriority(ONE)];
-    let clamp_mss = &[Put(ONE, &mss), ClampMss(ONE)];
+    let lacks_label = &[Load(Meta::Priority, REGISTER), equals(&NO_LABEL)];
+    let load_connection_mark = Track(ConntrackKey::Mark, REGISTER);
+    let has_connection_mark = &[load_connection_mark, equals(&mark)];
+
+    // `Put` loads a constant into the register, from which the next expression reads it.
+    let set_mark = &[Put(REGISTER, &mark), SetMark(REGISTER)];
+    let set_connection_mark = &[Put(REGISTER, &mark), SetConnectionMark(REGISTER)];
+    let clear_mark_and_label = &[Put(REGISTER, &[0; 4]), SetMark(REGISTER), SetPriority(REGISTER)];
+    let clamp_mss = &[Put(REGISTER, &mss), ClampMss(REGISTER)];
 
     let mut add = |chain, parts: &[&[Expression<'_>]]| add_rule(batch, table, chain, parts);
 
-    // An earlier chain has labelled the packets for the load balancer's ports, by setting their priority.
+    // Drop the new connections that were translated, but are not for the load balancer.
     add("late", &[from_tunnel, lacks_label, &IS_NEW, &IS_TRANSLATED, &[DROP]]);
     add("late", &[from_tunnel, &IS_SYN, clamp_mss]);
 
-    // Move the mark from the packet to its connection, and clear the label.
+    // Store the tunnel's mark in the connection. Then clear the label, and the packet mark that an earlier chain set.
     add("late", &[from_tunnel, set_connection_mark]);
     add("late", &[from_tunnel, clear_mark_and_label, &[ACCEPT]]);
 

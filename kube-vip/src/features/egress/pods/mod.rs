@@ -40,14 +40,15 @@ pub fn follow(
     egress_updates: watch::Receiver<Arc<Egress>>,
 ) -> watch::Receiver<Arc<EgressPods>> {
     let (_, is_strict) = watch::channel(false);
-    follow_strictly(api, egress_updates, is_strict)
+    follow_with_strict_mode(api, egress_updates, is_strict)
 }
 
-/// Spawns a task that publishes this node's Pods that Services with egress select. While `is_strict` is true, the
-/// result also has the Pods that no Service selects.
+/// Spawns a task that publishes the local Pods of the Services with egress. It uses the API server only while there is
+/// such a Service.
 ///
-/// The task uses the API server only while a Service has egress.
-pub(super) fn follow_strictly(
+/// `is_strict` is true while a Service has `kube-vip.io/egress-strict`. The connections of unknown Pods are then
+/// dropped, so the task publishes all other local Pods too.
+pub(super) fn follow_with_strict_mode(
     mut api: NodePods,
     mut egress_updates: watch::Receiver<Arc<Egress>>,
     mut is_strict: watch::Receiver<bool>,
@@ -115,6 +116,8 @@ impl Follower {
         is_strict: &mut watch::Receiver<bool>,
         sender: &watch::Sender<EgressPods>,
     ) {
+        // The Pods' MAC addresses are published too, so that the rules can tell a Pod from a later user of its IP
+        // address.
         let mut macs = Macs::start().await;
         let mut schedule = ListSchedule::due_now();
 
@@ -133,9 +136,11 @@ impl Follower {
             self.list_if_due(api, &mut schedule, interval).await;
             send_if_changed(sender, self.select(&egress, has_strict_service, &mut macs));
 
-            // A routine list only serves to notice Pods that have ended, so it is skipped while there are none.
+            // Decide whether to wake up for the next list. A routine list, one at the longest interval, only serves to
+            // notice Pods that have ended. It is not needed while no Pods are published.
             let may_have_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
-            let must_list = self.pod_watch.is_none() && (may_have_pods || !schedule.is_routine());
+            let wakes_for_next_list =
+                self.pod_watch.is_none() && (may_have_pods || !schedule.is_routine());
 
             tokio::select! {
                 Ok(()) = egress_updates.changed() => {}
@@ -145,7 +150,7 @@ impl Follower {
                     self.slices = Some(slices);
                     schedule.next_at = schedule.last_at + MIN_LIST_INTERVAL;
                 }
-                () = sleep_until(schedule.next_at), if must_list => {}
+                () = sleep_until(schedule.next_at), if wakes_for_next_list => {}
                 () = macs.wait_for_next_lookup() => {}
             }
         }

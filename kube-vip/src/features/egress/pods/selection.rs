@@ -9,21 +9,21 @@ use kube_vip_kubernetes::services::Name;
 use crate::config::{Egress, EgressService};
 use crate::view::EgressPod;
 
-/// Lists the Pods that Services with egress select, each with those Services, oldest first. With `includes_unselected`,
-/// the other Pods are listed too. The MAC addresses are filled in later.
+/// Lists the Pods that belong to a Service with egress. Each Pod comes with its Services, of which the oldest is first.
+/// With `includes_unselected`, the other Pods are listed too. The MAC addresses are filled in later.
 pub(super) fn select(
     egress: &Egress,
     pods: &Pods,
     slices: &BTreeMap<Name, Endpoints>,
     includes_unselected: bool,
 ) -> Vec<EgressPod> {
-    let mut oldest_first: Vec<_> = egress.services.iter().collect();
-    oldest_first.sort_by_key(|(_, service)| &service.created);
+    let mut services_oldest_first: Vec<_> = egress.services.iter().collect();
+    services_oldest_first.sort_by_key(|(_, service)| &service.created);
 
     let mut selected = Vec::new();
     for (pod_name, pod) in pods {
         let mut services = Vec::new();
-        for &(name, service) in &oldest_first {
+        for &(name, service) in &services_oldest_first {
             if name.namespace == pod_name.namespace && selects(name, service, pod, slices) {
                 services.push(name.clone());
             }
@@ -32,8 +32,10 @@ pub(super) fn select(
             continue;
         }
 
+        // A Pod's status can be stale, and show an address that another Pod has by now.
         let own_addresses = pod.addresses.iter().filter(|address| owns_address(pod, address, pods));
         selected.push(EgressPod {
+            // This pair changes whenever the Pod gets a new network namespace.
             sandbox: (pod.uid.clone(), pod.restarts),
             services,
             addresses: own_addresses.map(|address| (*address, None)).collect(),
