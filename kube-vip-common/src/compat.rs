@@ -36,28 +36,31 @@ impl Past {
 
 /// Computes each slot's history of previous hosts for a new table, and returns whether any slot has one.
 ///
-/// `slots` is the new table, whose history flags are set, and `old` is the table that it replaces. The histories are
-/// written to `pasts`. `kept` has the hosts that may stay in a history, and `hops` those that are NAT next hops.
+/// `slots` is the new table, and `old` is the table that it replaces. This writes the histories to `histories`, and
+/// sets the history flags in `slots`. Only `kept_hosts` can stay in a history.
+///
+/// `nat_hops` are the next hops of NAT backends. This host tracks their flows itself, so a slot that leaves one is
+/// flagged as having had connections here.
 #[deprecated = "limited to 251 hosts"]
 pub fn follow(
     slots: &mut [Slot],
     old: &[OldSlot],
-    pasts: &mut [Past],
-    kept: &Hosts,
-    hops: &Hosts,
+    histories: &mut [Past],
+    kept_hosts: &Hosts,
+    nat_hops: &Hosts,
 ) -> bool {
-    for ((slot, old), past) in slots.iter_mut().zip(old).zip(&mut *pasts) {
+    for ((slot, old), past) in slots.iter_mut().zip(old).zip(&mut *histories) {
         let previous_slot = PreviousSlot {
             history: old.past.into(),
             node: old.node.into(),
             was_here: old.was_here,
         };
-        let is_kept = |node| contains(kept, node);
-        let is_hop = |node| contains(hops, node);
+        let is_kept = |node| contains(kept_hosts, node);
+        let is_hop = |node| contains(nat_hops, node);
         *past = previous_slot.follow(slot, slot.node(), is_kept, is_hop);
     }
 
-    pasts.iter().any(|past| past.is_some())
+    histories.iter().any(|past| past.is_some())
 }
 
 fn contains(hosts: &Hosts, node: u16) -> bool {
@@ -71,19 +74,19 @@ pub fn straight(position: u8, reporter: u8) -> Option<(u8, u8)> {
 
 /// Returns the next host to ask for an unknown connection, and the new attempt number; `None` if there is none.
 ///
-/// This is `History::next` for one-byte node indices. `position` is the current attempt number, `own_rank` is this
-/// host's place in the order that all hosts share, and `rank` returns another host's. The candidates are the slot's
-/// `current_host` and its previous hosts in `past`.
+/// This is `History::next` for one-byte node indices. The candidates are the slot's `current_host` and its previous
+/// hosts in `past`, the packed form of a `History`. All hosts try them in the same cyclic order: `own_rank` is this
+/// host's place in it, and `rank` returns another host's.
 #[deprecated = "limited to 251 hosts"]
 pub fn next(
-    position: u8,
+    attempt: u8,
     own_rank: u32,
     current_host: u8,
     past: Past,
     rank: impl Fn(u8) -> Option<u32>,
 ) -> Option<(u8, u8)> {
     let history = History::from(past);
-    let (node, next_position) =
-        history.next(position, own_rank, current_host.into(), |node| rank(node as u8))?;
-    Some((node as u8, next_position))
+    let (node, next_attempt) =
+        history.next(attempt, own_rank, current_host.into(), |node| rank(node as u8))?;
+    Some((node as u8, next_attempt))
 }

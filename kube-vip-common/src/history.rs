@@ -114,27 +114,27 @@ impl History {
     }
 
     /// Chooses the host to which a segment of an unknown connection is forwarded next, among a table slot's
-    /// `current_host` and its previous hosts in `self`. Returns that host and the new `position`, which counts the
-    /// attempts, or `None` if no attempts or candidates remain.
+    /// `current_host` and its previous hosts in `self`. Returns that host and the next `attempt` number. Returns
+    /// `None` if no candidate remains, or the number has reached its limit, `LAST`.
     ///
     /// All hosts try the candidates in the same cyclic order of ranks, each starting after its `own_rank`. `rank_of`
     /// returns another host's rank, or `None` if that host is unreachable or sent the segment.
     #[inline(always)]
     pub fn next(
         self,
-        position: u8,
+        attempt: u8,
         own_rank: u32,
         current_host: u16,
         rank_of: impl Fn(u16) -> Option<u32>,
     ) -> Option<(u16, u8)> {
-        if position >= LAST {
+        if attempt >= LAST {
             return None;
         }
 
-        // A host that has stopped answering has the bit `SILENT_RANK` in its rank. It passes nothing on, so any other
-        // candidate is preferred, except in the last attempt, where another host would reset a connection that may
-        // still recover. The division yields 1 or 0 without a branch, which would double the verifier's work.
-        let is_last_attempt = (u32::from(position) + 1) / u32::from(LAST);
+        // A host that has stopped answering has the bit `SILENT_RANK` in its rank. It would not pass the segment on, so
+        // it is normally avoided. In the last attempt it is preferred: a live host would reset the connection, which
+        // may still recover. The division yields 1 or 0 without a branch, which would double the verifier's work.
+        let is_last_attempt = (u32::from(attempt) + 1) / u32::from(LAST);
         let preferred_silent_bit = is_last_attempt * SILENT_RANK;
 
         // Find the candidate with the lowest cost. The cost and the node index are packed into one number, to reduce
@@ -142,11 +142,13 @@ impl History {
         let [a, b, c, d] = self.0;
         let mut cheapest = u64::MAX;
         for node in [current_host, a, b, c, d] {
+            // Index 0 means no host.
             if node != 0
                 && node != THIS_NODE
                 && let Some(rank) = rank_of(node)
             {
-                // The penalty for a host that is not preferred outweighs any distance.
+                // The penalty is `SILENT_RANK` if the host's silent bit differs from the preferred one, and otherwise
+                // 0. It outweighs any distance.
                 let penalty = (rank ^ preferred_silent_bit) & SILENT_RANK;
                 let cost = penalty | distance(own_rank, rank);
                 cheapest = cheapest.min(u64::from(cost) << 16 | u64::from(node));
@@ -154,7 +156,7 @@ impl History {
         }
 
         let next_host = cheapest as u16;
-        (cheapest != u64::MAX).then_some((next_host, position + 1))
+        (cheapest != u64::MAX).then_some((next_host, attempt + 1))
     }
 }
 
@@ -186,9 +188,9 @@ pub struct PreviousSlot {
 }
 
 impl PreviousSlot {
-    /// Returns the previous hosts of a table slot when `self` is replaced by `new_slot`, whose host is `new_node`. Also
-    /// sets the flags in `new_slot` that say whether it has previous hosts, and whether this host may still have its
-    /// connections.
+    /// Computes the next history of a table slot: its previous hosts once `self` is replaced by `new_slot`, whose host
+    /// is `new_node`. The result is in the packed form, `Past`. Also sets the flags in `new_slot` that say whether it
+    /// has previous hosts, and whether this host may still have its connections.
     ///
     /// Hosts that `is_kept` rejects are removed. `is_nat_hop` selects NAT next hops, whose flows this host tracks.
     pub fn follow(
@@ -205,14 +207,15 @@ impl PreviousSlot {
 
         let history = self.history.after(self.node, new_node, is_kept);
 
-        // This host's connections can outlive its entry in the history. Once it has reported such a connection, peers
-        // forward its packets here, and `was_here` keeps this host from forwarding them again. The flag ends when the
-        // slot maps to this host again.
+        // This host's connections can outlive its entry in the history. Peers forward their packets here, and the flag
+        // `was_here` keeps this host from forwarding them again. So the flag is set while the history contains this
+        // host, and otherwise stays set until the slot maps to this host again.
         let had_local_flows = self.was_here || (self.node != new_node && is_nat_hop(self.node));
-        let was_here = history.names(THIS_NODE) || (had_local_flows && new_node != THIS_NODE);
+        let may_have_local_flows =
+            history.names(THIS_NODE) || (had_local_flows && new_node != THIS_NODE);
 
-        if history != History::default() || was_here {
-            *new_slot = new_slot.with_history(was_here);
+        if history != History::default() || may_have_local_flows {
+            *new_slot = new_slot.with_history(may_have_local_flows);
         }
         history.into()
     }

@@ -74,7 +74,8 @@ impl Candidate {
 /// Builds a Maglev lookup table: the candidates take turns to claim the next free slot in their own permutation.
 ///
 /// This sorts `candidates` by address and port, then fills `slots` with indices into them. The length of `slots` must
-/// be the size passed to [`Candidate::new`]. Without a candidate of positive weight every slot is [`MAX_MEMBERS`].
+/// be the size passed to [`Candidate::new`]. Without a candidate of positive weight every slot is `NO_MEMBER`, which
+/// equals [`MAX_MEMBERS`].
 pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     slots.fill(NO_MEMBER);
     candidates.sort_unstable_by_key(|candidate| (candidate.address, candidate.port));
@@ -94,6 +95,8 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     let mut free_slots = [0; DIRECT_SEARCH_SLOTS];
     loop {
         for (index, candidate) in candidates.iter_mut().enumerate() {
+            // Each round adds a candidate's weight to its credit, and a turn costs `max_weight`. So the turns are in
+            // proportion to the weights.
             if !candidate.earn_turn(max_weight) {
                 continue;
             }
@@ -103,7 +106,7 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
             let slot = if free_count > DIRECT_SEARCH_SLOTS {
                 walk_to_free_slot(slots, offset, skip, size)
             } else {
-                take_nearest_slot(&mut free_slots[..free_count], offset, skip, size)
+                take_first_in_permutation(&mut free_slots[..free_count], offset, skip, size)
             };
             slots[slot as usize] = index as u16;
             candidate.offset = step(slot, skip, size);
@@ -144,7 +147,7 @@ fn list_free_slots(slots: &[u16]) -> [u32; DIRECT_SEARCH_SLOTS] {
 
 /// Returns the first of the `free_slots` that the sequence `offset`, `offset + skip`, ... reaches modulo `size`. Swaps
 /// that slot to the end, so that the caller can drop it from the list.
-fn take_nearest_slot(free_slots: &mut [u32], offset: u32, skip: u32, size: u32) -> u32 {
+fn take_first_in_permutation(free_slots: &mut [u32], offset: u32, skip: u32, size: u32) -> u32 {
     // Solving `offset + steps * skip = slot` modulo `size` gives the number of steps to each slot.
     let skip_inverse = modular_inverse(skip, size);
     let steps_to = |slot: u32| u64::from(slot + size - offset) * skip_inverse % u64::from(size);

@@ -137,8 +137,10 @@ pub const fn patience(state: u16, is_tcp: bool) -> u32 {
     } else if state & RESET != 0 {
         idle::RESET
     } else if state & BOTH_DONE == BOTH_DONE {
+        // Both sides have sent a FIN.
         idle::CLOSED
     } else if state & BOTH_DONE != 0 {
+        // Only one side has sent a FIN.
         idle::HALF_CLOSED
     } else if state & ESTABLISHED != 0 {
         idle::ESTABLISHED

@@ -76,29 +76,32 @@ impl Default for PooledTable {
 
 impl PooledTable {
     /// Compresses a Maglev table: each distinct pair of slot and history is stored once in `entries`, and each slot
-    /// becomes a one-byte index into them. Returns `None` if the table does not fit.
+    /// becomes a one-byte index into them. Returns `None` if the table has too many slots, local backends or distinct
+    /// pairs.
     ///
-    /// `locals` are the backends on this host, and `changed` is the time of the table's last change. `pasts` has each
-    /// slot's previous hosts, and may be empty if no slot has any.
-    pub fn new(slots: &[Slot], locals: &[Slot], pasts: &[Past], changed: u32) -> Option<Self> {
+    /// `locals` are the backends on this host, and `changed` is the time of the table's last change. `histories` has
+    /// each slot's previous hosts, and may be empty if no slot has any.
+    pub fn new(slots: &[Slot], locals: &[Slot], histories: &[Past], changed: u32) -> Option<Self> {
         let mut table = Self { changed, local_count: locals.len() as u32, ..Self::default() };
         table.locals.get_mut(..locals.len())?.copy_from_slice(locals);
 
         let indices = table.indices.get_mut(..slots.len())?;
         let mut entry_count = 0;
-        // For each hash of an entry, the position where such an entry was last found. This saves most searches.
-        let mut hints = [0_u8; 256];
+        // A cache that saves most searches. It maps the hash of an entry to the index in `entries` where such an entry
+        // was last found.
+        let mut index_cache = [0_u8; 256];
 
         for (slot_number, index) in indices.iter_mut().enumerate() {
-            let past = pasts.get(slot_number).copied().unwrap_or(Past::NONE);
+            let past = histories.get(slot_number).copied().unwrap_or(Past::NONE);
             let entry = Entry { slot: slots[slot_number], past };
 
-            let hint = &mut hints[entry.hint_hash() % 256];
-            let hinted_entry = table.entries[..entry_count].get(usize::from(*hint));
-            if hinted_entry != Some(&entry) {
-                *hint = find_or_append(&mut table.entries, &mut entry_count, entry)? as u8;
+            // If the cached index leads to another entry, search for this one and update the cache.
+            let cached_index = &mut index_cache[entry.hint_hash() % 256];
+            let cached_entry = table.entries[..entry_count].get(usize::from(*cached_index));
+            if cached_entry != Some(&entry) {
+                *cached_index = find_or_append(&mut table.entries, &mut entry_count, entry)? as u8;
             }
-            *index = *hint;
+            *index = *cached_index;
         }
 
         Some(table)

@@ -283,17 +283,17 @@ impl Geometry {
         1 + self.slots.div_ceil(SLOTS_PER_LINE)
     }
 
-    /// Serialises a Maglev table into `lines`, the elements of its eBPF array, of which there must be
-    /// [`lines`](Self::lines).
+    /// Serialises a Maglev table into `lines`, the elements of its eBPF array. `self` has the sizes of its sections,
+    /// and [`Self::lines`] gives the length that the array must have.
     ///
-    /// `locals` are the backends on this host. `pasts` are the previous hosts of each slot, if any slot has some.
-    /// `changed` is the time of the table's last change.
+    /// `locals` are the backends on this host. `histories` lists the previous hosts of each slot. It is used only if
+    /// the flag `self.histories` is set. `changed` is the time of the table's last change.
     pub fn write(
         self,
         lines: &mut [Line],
         slots: &[Slot],
         locals: &[Slot],
-        pasts: &[Past],
+        histories: &[Past],
         changed: u32,
     ) {
         let header = Header {
@@ -309,16 +309,16 @@ impl Geometry {
         let slot_line_count = self.locals_start() as usize - 1;
         let local_line_count = (self.histories_start() - self.locals_start()) as usize;
         let (slot_lines, rest) = lines[1..].split_at_mut(slot_line_count);
-        let (local_lines, past_lines) = rest.split_at_mut(local_line_count);
+        let (local_lines, history_lines) = rest.split_at_mut(local_line_count);
 
         write_slots(slot_lines, slots);
         write_slots(local_lines, locals);
-        write_pasts(past_lines, pasts);
+        write_histories(history_lines, histories);
     }
 }
 
 /// Packs the slots' histories into `lines`, and pads the last line with empty ones.
-fn write_pasts(lines: &mut [Line], pasts: &[Past]) {
+fn write_histories(lines: &mut [Line], pasts: &[Past]) {
     for (line, chunk) in lines.iter_mut().zip(pasts.chunks(SLOTS_PER_LINE as usize)) {
         let mut pasts = [Past::NONE; SLOTS_PER_LINE as usize];
         pasts[..chunk.len()].copy_from_slice(chunk);

@@ -75,15 +75,16 @@ extern "C" fn abandoned() -> u32 {
 
 /// Derives the state of the user-space agent, such as [`AGENT_RUNNING`], from the age of its last heartbeat.
 ///
-/// The programs outlive the agent. Once it has timed out, this sets the flag [`UNATTENDED`], and after
-/// `abandoned_after` seconds it stops balancing.
+/// The programs outlive the agent. Once it has timed out, this sets the settings flag [`UNATTENDED`], which makes the
+/// programs check datagrams for signs of a successor. After `abandoned_after` seconds, it stops balancing.
 #[inline(always)]
 fn evaluate_heartbeat() -> u8 {
     let age = heartbeat_age();
     let Some(settings) = SETTINGS.get_ptr_mut(0) else {
         return AGENT_RUNNING;
     };
-    // SAFETY: the element stays allocated. Only a returning agent writes it concurrently, and does so repeatedly.
+    // SAFETY: the element stays allocated. A returning agent may write it at the same time, but it repeats its write,
+    // so a lost update does no harm.
     let settings = unsafe { &mut *settings };
 
     // An agent that exits cleanly sets this flag to say that it has left no VIP address behind.
@@ -101,7 +102,7 @@ fn evaluate_heartbeat() -> u8 {
         settings.flags |= UNATTENDED;
     }
 
-    // The addresses of a killed agent are gone too, once their lifetime has expired.
+    // The addresses of a killed agent are gone too, if they were given a lifetime and its `EXPIRY` seconds have passed.
     if is_vacated || (settings.flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY) {
         return ADDRESSES_GONE;
     }
@@ -128,7 +129,7 @@ pub(crate) fn redirects_sockets(is_host_address: bool) -> bool {
 
 /// Whether a client's SYN or datagram must be checked by [`yield_routes`]. Datagrams are too many to read the time for.
 #[inline(always)]
-pub(crate) fn watches_routes(is_syn: bool) -> bool {
+pub(crate) fn must_check_routes(is_syn: bool) -> bool {
     let flags = settings_flags();
     flags & ROUTED_VIPS != 0 && (is_syn || flags & (VACATED | UNATTENDED) != 0)
 }
@@ -141,8 +142,9 @@ pub(crate) extern "C" fn yield_routes() -> u32 {
     let age = heartbeat_age();
     let flags = settings_flags();
 
-    // An agent that exits cleanly withdraws its routes and sets `VACATED`. The routes of a killed agent expire after
-    // `ROUTE_EXPIRY` seconds.
+    // An agent that exits cleanly withdraws its routes and sets `VACATED`. Even then, it counts as gone only after its
+    // heartbeat has timed out. A killed agent's routes are gone after `ROUTE_EXPIRY` seconds, if it has set the flag
+    // `ROUTES_EXPIRE`.
     let are_withdrawn = flags & VACATED != 0 && age >= AGENT_TIMEOUT_SECONDS;
     if are_withdrawn || (flags & ROUTES_EXPIRE != 0 && age >= ROUTE_EXPIRY) {
         stop_balancing();
@@ -161,10 +163,10 @@ pub(crate) fn accepts_all_claims() -> bool {
 /// Whether ARP requests and neighbour solicitations for a VIP are passed to the kernel instead of being handled here.
 ///
 /// That is mainly so when the user-space agent is gone, and another program on this host may have taken the VIP over.
-/// `CEDED` says that such a program has announced it.
+/// `CEDED` says that such a program has announced it. This function also updates the recorded state of the agent.
 #[inline(always)]
 pub(crate) fn defers_to_kernel(vip: &Vip) -> bool {
-    // A `CONFINED` VIP may only be answered for on the interface that has it, which the kernel takes care of.
+    // A `CONFINED` VIP is tied to one interface. The kernel answers requests only there.
     if vip.flags & CONFINED != 0 && ownership::owned(vip) {
         return true;
     }
@@ -172,6 +174,8 @@ pub(crate) fn defers_to_kernel(vip: &Vip) -> bool {
     match update_agent_state() {
         AGENT_RUNNING => false,
         AGENT_DEAD => vip.flags & CEDED != 0,
+        // The agent has left no address behind. If the kernel has this VIP without our owning it, it is another
+        // program's.
         ADDRESSES_GONE => vip.flags & CEDED != 0 || !ownership::owned(vip),
         // The agent has been gone for so long that all traffic is left to the kernel.
         _ => true,
@@ -196,15 +200,17 @@ pub(crate) enum ClaimSource {
 #[inline(always)]
 pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSource) -> bool {
     let is_owner = ownership::owned(vip);
-    // A frozen agent may resume at any time, so its claims always need ownership. If it has exited cleanly (`VACATED`),
-    // such a claim comes from another instance, and is treated like that of any process.
+    // An agent's own claim needs ownership even without a heartbeat, because it may be a frozen agent that has resumed.
+    // The exception is after a clean exit (`VACATED`): the sender is then another instance, and is treated like any
+    // process.
     if claim_source == ClaimSource::Agent && settings_flags() & VACATED == 0 {
         return is_owner;
     }
 
     match update_agent_state() {
         AGENT_RUNNING => is_owner,
-        // Anyone may claim a VIP that is already ceded, and the kernel may claim one that this host still owns.
+        // In these two states the agent is gone; in the second, so are the addresses that it had assigned. Anyone may
+        // claim a VIP that is already ceded, and the kernel may claim one that this host still owns.
         AGENT_DEAD | ADDRESSES_GONE
             if vip.flags & CEDED != 0 || (claim_source == ClaimSource::Kernel && is_owner) =>
         {
@@ -217,7 +223,7 @@ pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSour
             cede(address);
             true
         }
-        // The agent has been gone for so long that nothing is blocked.
+        // The agent has been gone for so long that nothing is blocked (the state `ABANDONED`).
         _ => true,
     }
 }

@@ -46,13 +46,15 @@ pub fn handle(ctx: &TcContext) -> Option<()> {
 
 /// Adds a priority-only VLAN tag, which hides the frame from `br_netfilter`. It does so if `destination` is in the
 /// bitmap of our addresses, and the frame is for the MAC address of the bridge or the VIP.
+///
+/// The result only serves `?`, and does not say whether a tag was added.
 #[inline(always)]
 fn tag_if_ours<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
-    if !F::bit(destination).is_set(FILTER.get(ADDRESSES)?) {
+    if !F::filter_bit(destination).is_set(FILTER.get(ADDRESSES)?) {
         return None;
     }
 
-    let bridge = maps::bond_or_self(Tc(ctx.skb.skb).ifindex());
+    let bridge = maps::bond_bridge_or_self(Tc(ctx.skb.skb).ifindex());
     if virtual_mac::is_destination(ctx, maps::own_mac(bridge)?)
         || virtual_mac::is_destination(ctx, maps::vip_mac(&F::address(destination), bridge)?)
     {

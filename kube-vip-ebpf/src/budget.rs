@@ -8,13 +8,13 @@ use crate::maps::{BUDGETS, LOW_BUDGETS, NEW_FLOWS};
 
 /// Counts a new flow. Returns false if it could evict another one before the agent has made room.
 #[inline(always)]
-pub(crate) fn spend(group: Group) -> bool {
+pub(crate) fn reserve_entry(group: Group) -> bool {
     spend_budget(group as u32, COUNTS_NEW) != 0
 }
 
-/// Like [`spend`], for a flow that is about to enter the table of established flows.
+/// Like [`reserve_entry`], for a flow that is about to enter the table of established flows.
 #[inline(always)]
-pub(crate) fn spend_confirmed(group: Group) -> bool {
+pub(crate) fn reserve_established_entry(group: Group) -> bool {
     spend_budget(group as u32, COUNTS_CONFIRMED) != 0
 }
 
@@ -35,6 +35,7 @@ extern "C" fn spend_budget(group: u32, flow_kind: u32) -> u32 {
     // SAFETY: the element stays allocated. A race between CPUs loses an increment or repeats a notification.
     let flows = unsafe { &mut *flows };
 
+    // `beyond` returns `Some` once the count has reached its argument. `notified` is the time of the last wake-up call.
     if flows.beyond(budget.threshold).is_some() {
         // The threshold comes before the limit, so that the agent is woken early. It is woken once per threshold.
         if flows.notified_threshold != budget.threshold {

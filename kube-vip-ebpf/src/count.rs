@@ -9,12 +9,12 @@ use crate::maps::{BACKEND_STATS, FRONTEND_STATS, STATS};
 /// Counts one packet for a reason.
 #[inline(always)]
 pub fn reason(reason: Reason) {
-    numbered(reason as u32);
+    reason_by_index(reason as u32);
 }
 
 /// Like [`reason`], by the reason's index.
 #[inline(always)]
-pub fn numbered(reason: u32) {
+pub fn reason_by_index(reason: u32) {
     next(&STATS, reason);
 }
 

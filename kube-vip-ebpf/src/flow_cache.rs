@@ -22,7 +22,7 @@ const IN_TABLE: u64 = u64::MAX;
 /// Looks up the backend of an open TCP connection in the flow cache, an array in front of the large IPv4 flow table. A
 /// seed of 0 means that the cache is off or paused.
 #[inline(always)]
-pub(crate) fn connection<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+pub(crate) fn connection<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
     let [addresses, ports] = tuple_words::<F>(flow)?;
     if seed(CONNECTIONS) == 0 {
         return None;
@@ -33,7 +33,7 @@ pub(crate) fn connection<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
 /// Copies a connection's record from the flow table into the faster flow cache, if that is on. Only IPv4 connections
 /// whose packets need nothing but a new destination are cached.
 #[inline(always)]
-pub(crate) fn add_connection<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) {
+pub(crate) fn add_connection<F: Family>(flow: &F::Tuple, backend: &F::FlowRecord) {
     if F::IS_V4 && seed(CONNECTIONS) != 0 {
         add::<F>(flow, backend, CONNECTIONS);
     }
@@ -47,7 +47,7 @@ pub(crate) fn remove_connection<F: Family>(flow: &F::Tuple) {
 
 /// The backend of a handshake. The entry counts only while `HALF4` has the record for that backend's replies.
 #[inline(always)]
-pub(crate) fn handshake<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+pub(crate) fn handshake<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
     let [addresses, ports] = tuple_words::<F>(flow)?;
     unpack::<F>(cached_handshake(addresses, ports))
 }
@@ -61,7 +61,7 @@ pub(crate) fn is_new_handshake<F: Family>(flow: &F::Tuple) -> bool {
 
 /// Stores a handshake's backend in the flow cache. Returns false if the record must go into `HALF4` instead.
 #[inline(always)]
-pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) -> bool {
+pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::FlowRecord) -> bool {
     add::<F>(flow, backend, HANDSHAKES)
 }
 
@@ -93,11 +93,11 @@ pub(crate) fn pause() {
 /// Stores a flow's backend in the flow cache. `section` is [`CONNECTIONS`] or [`HANDSHAKES`]. Returns false
 /// if nothing was stored.
 #[inline(always)]
-fn add<F: Family>(flow: &F::Tuple, backend: &F::Endpoint, section: u32) -> bool {
+fn add<F: Family>(flow: &F::Tuple, backend: &F::FlowRecord, section: u32) -> bool {
     let Some([addresses, ports]) = tuple_words::<F>(flow) else { return false };
-    let (_, _, id) = F::parts(backend);
-    // An entry has no room for flags (`marks`), a substitute port or an id of more than 16 bits.
-    let unstorable_bits = u32::from(backend.marks() | backend.substitute_port()) | id >> 16;
+    let (_, _, id) = F::record_parts(backend);
+    // An entry has no room for flags (`flags`), a substitute port or an id of more than 16 bits.
+    let unstorable_bits = u32::from(backend.flags() | backend.new_client_port()) | id >> 16;
     cache_flow(addresses, ports, section, pack::<F>(backend), unstorable_bits) != 0
 }
 
@@ -122,8 +122,8 @@ fn seed(section: u32) -> u64 {
 /// Packs a flow record into a value of the flow cache: the backend's address (bits 0–31), port (bits 32–47) and id
 /// (bits 48–63).
 #[inline(always)]
-fn pack<F: Family>(backend: &F::Endpoint) -> u64 {
-    let (address, port, id) = F::parts(backend);
+fn pack<F: Family>(backend: &F::FlowRecord) -> u64 {
+    let (address, port, id) = F::record_parts(backend);
     let address = u32::from_ne_bytes(F::address(address).v4());
     u64::from(address) | u64::from(port) << 32 | u64::from(id) << 48
 }
@@ -131,7 +131,7 @@ fn pack<F: Family>(backend: &F::Endpoint) -> u64 {
 /// Converts a value of the flow cache to a flow record. It holds the backend's address (bits 0–31), port (bits 32–47)
 /// and id (bits 48–63), or 0 for no entry.
 #[inline(always)]
-fn unpack<F: Family>(value: u64) -> Option<F::Endpoint> {
+fn unpack<F: Family>(value: u64) -> Option<F::FlowRecord> {
     if value == 0 {
         return None;
     }
@@ -139,7 +139,7 @@ fn unpack<F: Family>(value: u64) -> Option<F::Endpoint> {
     let address = Address::from_v4((value as u32).to_ne_bytes());
     let port = (value >> 32) as u16;
     let backend_id = (value >> 48) as u32;
-    Some(F::endpoint(F::bytes(&address), port, backend_id))
+    Some(F::new_record(F::bytes(&address), port, backend_id))
 }
 
 /// Hashes an IPv4 5-tuple, given as two words, to its bucket in the flow cache and its fingerprint. `section` is the

@@ -43,24 +43,24 @@ unsafe impl Wire for u8 {}
 unsafe impl<T: Wire, const N: usize> Wire for [T; N] {}
 
 // SAFETY: a `repr(C)` pair of `Wire` values has alignment 1 and no padding.
-unsafe impl<A: Wire, B: Wire> Wire for Both<A, B> {}
+unsafe impl<A: Wire, B: Wire> Wire for HeaderPair<A, B> {}
 
 /// Two adjacent headers.
 #[repr(C)]
 #[derive(Clone, Copy)]
-pub struct Both<A, B>(pub A, pub B);
+pub struct HeaderPair<A, B>(pub A, pub B);
 
 /// An unaligned 32-bit word.
 pub type Word = [u8; 4];
 
 /// Reads sixteen bytes as two native-endian words.
 #[inline(always)]
-pub fn numbers(bytes: &[u8; 16]) -> [u64; 2] {
+pub fn address_words(bytes: &[u8; 16]) -> [u64; 2] {
     // SAFETY: sixteen readable bytes; any bytes are numbers; read unaligned.
     unsafe { core::ptr::from_ref(bytes).cast::<[u64; 2]>().read_unaligned() }
 }
 
-/// Inverse of [`numbers`].
+/// Inverse of [`address_words`].
 #[inline(always)]
 pub fn octets(numbers: [u64; 2]) -> [u8; 16] {
     // SAFETY: the sizes match, and every bit pattern is valid.
@@ -132,7 +132,7 @@ pub fn reversed(addresses: Addresses) -> Addresses {
 
 /// Whether the destination in `addresses` equals the source in `own`.
 #[inline(always)]
-pub fn is_for(addresses: Addresses, own: Addresses) -> bool {
+pub fn is_for_source_mac_of(addresses: Addresses, own: Addresses) -> bool {
     let (destination, _) = split_macs(addresses);
     let (_, own_source) = split_macs(own);
     destination == own_source
@@ -156,7 +156,7 @@ pub unsafe trait Key<const WORDS: usize>: Copy {
     /// accesses that the verifier rejects as misaligned.
     #[inline(always)]
     #[must_use]
-    fn whole(&self) -> Self {
+    fn copy_by_words(&self) -> Self {
         const { assert!(size_of::<Self>() == WORDS * 8) };
         let words = core::ptr::from_ref(self).cast::<u64>();
         Self::from_words(core::array::from_fn(|index| {

@@ -160,13 +160,14 @@ pub fn replace_v4(
 
 /// Updates the transport checksum at `checksum_offset` by `change`, the checksum delta of its pseudo-header.
 #[inline(always)]
-pub fn replace_by_sum(
+pub fn update_l4_checksum(
     ctx: &TcContext,
     checksum_offset: usize,
     change: Sum,
     is_udp: bool,
 ) -> Result<(), i64> {
     // Without a field size in the flags, the helper takes 0 and a delta in place of the old and the new value.
+    // `checksum` folds the sum to 16 bits but also complements it, which `!` undoes.
     let delta = !change.checksum();
     ctx.l4_csum_replace(checksum_offset, 0, delta.into(), PSEUDO_HEADER | udp_flag(is_udp))
 }

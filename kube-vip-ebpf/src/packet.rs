@@ -55,7 +55,7 @@ impl<H: Hook> Packet<'_, H> {
     #[inline(always)]
     pub fn resize_for_reply(&mut self, claimed: u32, bytes: u64) -> Option<()> {
         // SAFETY: as above.
-        unsafe { self.hook.resize_for_reply(length(self.hook, claimed), bytes) }
+        unsafe { self.hook.resize_for_reply(frame_length(self.hook, claimed), bytes) }
     }
 
     /// Adds or removes bytes before the IP header. The caller must write the Ethernet header again.
@@ -68,6 +68,6 @@ impl<H: Hook> Packet<'_, H> {
 
 /// The length of the frame, given the length that its IP header claims: XDP sees only the first of several buffers.
 #[inline(always)]
-pub fn length(ctx: impl Hook, claimed: u32) -> u64 {
-    ctx.received().max(u64::from(claimed) + size_of::<EthHdr>() as u64)
+pub fn frame_length(ctx: impl Hook, claimed: u32) -> u64 {
+    ctx.received_length().max(u64::from(claimed) + size_of::<EthHdr>() as u64)
 }

@@ -4,11 +4,11 @@ use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
 use crate::family::{Family, Ports, protocol};
-use crate::frame::Both;
+use crate::frame::HeaderPair;
 
 /// All fields have fixed offsets, so one bounds check and one register serve them all. For UDP, only the first eight
 /// bytes of the transport header are meaningful.
-pub(crate) type Headers<F> = Both<EthHdr, Both<<F as Family>::Header, Transport>>;
+pub(crate) type Headers<F> = HeaderPair<EthHdr, HeaderPair<<F as Family>::Header, Transport>>;
 
 pub(crate) type Transport = [u8; size_of::<TcpHdr>()];
 
@@ -27,7 +27,7 @@ pub(crate) const ACK: u8 = 16;
 /// fragmentation. TCP is hinted to be the likely case.
 #[inline(always)]
 pub(crate) fn is_plain<F: Family>(ip: &F::Header) -> bool {
-    match F::bare(ip) {
+    match F::protocol_if_no_options(ip) {
         Some(protocol::TCP) => true,
         other => {
             core::hint::cold_path();
@@ -61,7 +61,7 @@ pub(crate) fn decline<T>() -> Option<T> {
 }
 
 /// Like `?`, with [`decline`].
-macro_rules! expected {
+macro_rules! or_decline {
     ($option:expr) => {
         match $option {
             Some(value) => value,
@@ -69,4 +69,4 @@ macro_rules! expected {
         }
     };
 }
-pub(crate) use expected;
+pub(crate) use or_decline;

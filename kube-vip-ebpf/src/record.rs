@@ -15,42 +15,44 @@ use crate::{count, flow_cache, handshake};
 
 /// The backend of a connection that is known here, by the tuple client → VIP.
 #[inline(always)]
-pub fn flow<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+pub fn flow<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
     maps::record(F::flows(), flow)
 }
 
 /// The VIP of a known connection, by the tuple backend → client.
 #[inline(always)]
-pub fn reply<F: Family>(reply: &F::Tuple) -> Option<F::Endpoint> {
+pub fn reply<F: Family>(reply: &F::Tuple) -> Option<F::FlowRecord> {
     maps::record(F::replies(), reply)
 }
 
 /// The record of a half-open connection, by the tuple of either direction.
 #[inline(always)]
-pub fn half<F: Family>(tuple: &F::Tuple) -> Option<F::Endpoint> {
-    maps::record(F::half(), tuple)
+pub fn half_open<F: Family>(tuple: &F::Tuple) -> Option<F::FlowRecord> {
+    maps::record(F::half_open_table(), tuple)
 }
 
 /// The backend of a half-open connection, by the tuple client → VIP.
 #[inline(always)]
-pub fn half_open_flow<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
-    flow_cache::handshake::<F>(flow).or_else(|| half::<F>(flow))
+pub fn half_open_flow<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
+    flow_cache::handshake::<F>(flow).or_else(|| half_open::<F>(flow))
 }
 
 /// Returns the record for the backend's replies to a half-open `flow`, whose `flow_record` names that backend. Returns
-/// `None` if there is no such record, if it belongs to another VIP or port, or if the client's port was substituted.
+/// `None` if there is no such record, or if it belongs to another flow: one to another VIP or port, or one that has got
+/// this client port as a substitute.
 #[inline(always)]
 pub fn half_open_reply<F: Family>(
     flow: &F::Tuple,
-    flow_record: &F::Endpoint,
-) -> Option<&'static F::Endpoint> {
+    flow_record: &F::FlowRecord,
+) -> Option<&'static F::FlowRecord> {
     let (client, vip, ports) = F::tuple_parts(flow);
-    let reply_record = maps::inlined(F::half(), &reply_tuple::<F>(client, ports, flow_record))?;
+    let reply_record =
+        maps::get_inlined(F::half_open_table(), &reply_tuple::<F>(client, ports, flow_record))?;
 
-    let (recorded_vip, recorded_port, _) = F::parts(reply_record);
+    let (recorded_vip, recorded_port, _) = F::record_parts(reply_record);
     let belongs_to_flow = recorded_vip == vip
         && recorded_port == ports.destination
-        && reply_record.substitute_port() == 0;
+        && reply_record.new_client_port() == 0;
     belongs_to_flow.then_some(reply_record)
 }
 
@@ -60,10 +62,10 @@ pub fn half_open_reply<F: Family>(
 pub fn reply_tuple<F: Family>(
     client: F::Bytes,
     ports: Ports,
-    flow_record: &F::Endpoint,
+    flow_record: &F::FlowRecord,
 ) -> F::Tuple {
-    let (backend, backend_port, _) = F::parts(flow_record);
-    let client_port = match flow_record.substitute_port() {
+    let (backend, backend_port, _) = F::record_parts(flow_record);
+    let client_port = match flow_record.new_client_port() {
         0 => ports.source,
         substitute => substitute,
     };
@@ -77,10 +79,11 @@ pub fn reply_tuple<F: Family>(
 pub fn flow_tuple<F: Family>(
     client: F::Bytes,
     ports: Ports,
-    reply_record: &F::Endpoint,
+    reply_record: &F::FlowRecord,
 ) -> F::Tuple {
-    let (vip, vip_port, _) = F::parts(reply_record);
-    let client_port = match reply_record.substitute_port() {
+    let (vip, vip_port, _) = F::record_parts(reply_record);
+    // A reply record rewrites the client port back to the original, or has 0 if that was never replaced.
+    let client_port = match reply_record.new_client_port() {
         0 => ports.destination,
         original => original,
     };
@@ -92,49 +95,51 @@ pub fn flow_tuple<F: Family>(
 /// handshake as completed if the backend has answered. `flow_tuple` is the direction from the client, and `reply_tuple`
 /// that from the backend.
 ///
-/// Returns false, and keeps the half-open records, if `reply_record` is missing or an insert fails.
+/// Returns false, and keeps the half-open records, if `reply_record` is missing or an insert fails. A successful insert
+/// is not undone, because each direction works with its record in either table.
 #[inline(always)]
 pub fn confirm<F: Family>(
     flow_tuple: &F::Tuple,
-    flow_record: &mut F::Endpoint,
+    flow_record: &mut F::FlowRecord,
     reply_tuple: &F::Tuple,
-    reply_record: Option<&F::Endpoint>,
+    reply_record: Option<&F::FlowRecord>,
 ) -> bool {
     let now = maps::clock();
     let is_reply_inserted =
         reply_record.is_some_and(|record| insert_confirmed_reply::<F>(reply_tuple, record, now));
 
-    *flow_record.stamp() = now;
+    *flow_record.timestamp_mut() = now;
     let flow_record = &*flow_record;
     if F::flows().insert(flow_tuple, flow_record, 0).is_err() || !is_reply_inserted {
         return false;
     }
 
-    if reply_record.is_some_and(|record| record.marks() & ANSWERED != 0) {
+    if reply_record.is_some_and(|record| record.flags() & ANSWERED != 0) {
         handshake::count(flow_record.backend_id(), handshake::COMPLETED);
     }
 
     // The client's half-open record is either in the flow cache or in the table.
     if !flow_cache::remove_handshake::<F>(flow_tuple) {
-        let _ = F::half().remove(flow_tuple);
+        let _ = F::half_open_table().remove(flow_tuple);
     }
-    let _ = F::half().remove(reply_tuple);
+    let _ = F::half_open_table().remove(reply_tuple);
 
     replicate_affinity::<F>(flow_tuple);
     true
 }
 
-/// Copies the half-open record for a backend's replies into the table of established flows, with the time `now` and
-/// without its handshake flag. Returns false if the insert fails.
+/// Copies the half-open record for a backend's replies into the table of established flows, with the time `now`.
+/// Returns false if the insert fails.
 #[inline(always)]
 fn insert_confirmed_reply<F: Family>(
     reply_tuple: &F::Tuple,
-    half_open_record: &F::Endpoint,
+    half_open_record: &F::FlowRecord,
     now: u32,
 ) -> bool {
     let record = &mut half_open_record.copy();
-    *record.stamp() = now;
-    *record.flags() &= !ANSWERED;
+    *record.timestamp_mut() = now;
+    // This flag is only for half-open records, where it says that the backend has answered the handshake.
+    *record.flags_mut() &= !ANSWERED;
     F::replies().insert(reply_tuple, record, 0).is_ok()
 }
 
@@ -153,7 +158,7 @@ fn replicate_affinity<F: Family>(flow: &F::Tuple) {
 /// a failure if the ring buffer is full.
 #[inline(always)]
 pub(crate) fn replicate<F: Family>(flow: &F::Tuple) {
-    if maps::replicates() && !F::nat_notify(flow) {
+    if maps::replicates_flows() && !F::nat_notify(flow) {
         count::reason(Reason::NatUntold);
     }
 }
@@ -166,17 +171,20 @@ pub(crate) fn replicate<F: Family>(flow: &F::Tuple) {
     reason = "a copy would cause misaligned stack access, which the verifier rejects"
 )]
 #[inline(always)]
-pub fn insert_established<F: Family>(flow: &F::Tuple, backend_id: u32) -> Option<F::Endpoint> {
+pub fn insert_established<F: Family>(flow: &F::Tuple, backend_id: u32) -> Option<F::FlowRecord> {
     let (client, vip, ports) = F::tuple_parts(flow);
     let backend = BACKENDS.get(backend_id)?;
-    // A label other than 0 means that netfilter translates this flow, and not these programs.
+    // If netfilter translates this flow instead of these programs, it has a label: a hash that tells netfilter's rule
+    // the backend. Otherwise the label is 0.
     let flow_record = match netfilter::label_for::<F>(flow, backend_id) {
-        0 => F::endpoint(F::bytes(&backend.address), backend.port, backend_id),
-        label => netfilter::endpoint::<F>(flow, backend_id, label),
+        0 => F::new_record(F::bytes(&backend.address), backend.port, backend_id),
+        label => netfilter::new_flow_record::<F>(flow, backend_id, label),
     };
 
-    let reply_record = F::endpoint(vip, ports.destination, backend_id);
+    let reply_record = F::new_record(vip, ports.destination, backend_id);
     let reply = reply_tuple::<F>(client, ports, &flow_record);
+    // The reply record comes first, because it fails if another flow has the tuple. The flow's own record may replace
+    // an old one (flags 0).
     F::replies().insert(&reply, &reply_record, maps::NO_EXIST).ok()?;
     F::flows().insert(flow, &flow_record, 0).ok()?;
     Some(flow_record)
@@ -203,37 +211,38 @@ pub const CLOSE_BITS: u32 = FIN_BIT | RST_BIT;
 #[inline(never)]
 pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, fin_flags: u16) {
     let now = maps::clock();
-    maps::change(F::flows(), flow, |record| apply_close(record, flag_bits, fin_flags, now));
+    maps::change(F::flows(), flow, |record| apply_segment(record, flag_bits, fin_flags, now));
     flow_cache::remove_connection::<F>(flow);
 }
 
 /// Applies a segment's FIN, RST and ACK bits to a flow record, and restarts its idle count. `fin_flags` are the record
 /// flags to set if the segment has a FIN; they say which side has closed.
 #[inline(always)]
-pub fn apply_close(record: &mut impl Record, flag_bits: u32, fin_flags: u16, now: u32) {
-    // A segment resets the idle count, and the flag for a client that has been silent since the backend's FIN.
-    let mut flags = record.marks() & !(UNACKNOWLEDGED | IDLE_STEPS);
-    if flag_bits & RST_BIT != 0 {
-        flags |= RESET;
-    } else if flag_bits & ACK_BIT != 0 {
+pub fn apply_segment(record: &mut impl Record, tcp_bits: u32, fin_flags: u16, now: u32) {
+    // A segment clears the idle count (`IDLE_STEPS`), and `UNACKNOWLEDGED`, which says that the client has been silent
+    // since the backend's FIN.
+    let mut record_flags = record.flags() & !(UNACKNOWLEDGED | IDLE_STEPS);
+    if tcp_bits & RST_BIT != 0 {
+        record_flags |= RESET;
+    } else if tcp_bits & ACK_BIT != 0 {
         // The connection goes on, so an earlier RST was forged or stale.
-        flags &= !RESET;
+        record_flags &= !RESET;
     }
-    if flag_bits & FIN_BIT != 0 {
-        flags |= fin_flags;
+    if tcp_bits & FIN_BIT != 0 {
+        record_flags |= fin_flags;
     }
 
-    *record.flags() = flags;
-    // `stamp` holds the start time while the connection is open, and the time of its last packet once it has ended.
-    if is_over(flags) {
-        *record.stamp() = now;
+    *record.flags_mut() = record_flags;
+    // The timestamp is the start time while the connection is open, and the time of its last packet once it has ended.
+    if is_over(record_flags) {
+        *record.timestamp_mut() = now;
     }
 }
 
 /// Deletes the flow's record if the connection is closed, so that a new one can use its tuple.
 #[inline(never)]
 pub fn remove_if_closed<F: Family>(flow: &F::Tuple) {
-    if maps::read(F::flows(), flow, |record| is_over(record.marks())) == Some(true) {
+    if maps::read(F::flows(), flow, |record| is_over(record.flags())) == Some(true) {
         // Removal fails only if the entry is already gone.
         let _ = F::flows().remove(flow);
     }
@@ -244,7 +253,7 @@ pub fn remove_if_closed<F: Family>(flow: &F::Tuple) {
 #[inline(never)]
 pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
     let (_, client, ports) = F::tuple_parts(reply);
-    if let Some(reply_record) = maps::in_place(F::replies(), reply) {
+    if let Some(reply_record) = maps::get(F::replies(), reply) {
         let flow = flow_tuple::<F>(client, ports, reply_record);
         track_close::<F>(&flow, flag_bits, BACKEND_DONE | UNACKNOWLEDGED);
     }
@@ -253,11 +262,12 @@ pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
 /// Marks a half-open flow's reply record as answered by the backend, stores the `acknowledgement` number that is
 /// expected from the client, and counts the handshake event. A repeated answer changes nothing.
 #[inline(always)]
-pub fn answered<F: Family>(reply_record: &mut F::Endpoint, acknowledgement: u32) {
-    // For a half-open reply, `seen` and `stamp` access the stored acknowledgement number.
-    let events = if reply_record.marks() & ANSWERED == 0 {
+pub fn answered<F: Family>(reply_record: &mut F::FlowRecord, acknowledgement: u32) {
+    // A half-open reply record keeps the acknowledgement number in its timestamp. `ANSWERED` is the record's flag, and
+    // `handshake::ANSWERED` the event to count.
+    let events = if reply_record.flags() & ANSWERED == 0 {
         handshake::ANSWERED
-    } else if reply_record.seen() == acknowledgement {
+    } else if reply_record.timestamp() == acknowledgement {
         // The backend has only repeated its answer.
         return;
     } else {
@@ -265,8 +275,8 @@ pub fn answered<F: Family>(reply_record: &mut F::Endpoint, acknowledgement: u32)
         handshake::OPENED | handshake::ANSWERED
     };
 
-    *reply_record.stamp() = acknowledgement;
-    *reply_record.flags() |= ANSWERED;
+    *reply_record.timestamp_mut() = acknowledgement;
+    *reply_record.flags_mut() |= ANSWERED;
     handshake::count(reply_record.backend_id(), events);
 }
 
@@ -274,23 +284,23 @@ pub fn answered<F: Family>(reply_record: &mut F::Endpoint, acknowledgement: u32)
 /// sending after the second in which the flow was confirmed.
 #[inline(always)]
 pub fn touch(record: &mut impl Record, now: u32) {
-    if record.seen() != now {
-        *record.stamp() = now;
-        *record.flags() |= LASTING;
+    if record.timestamp() != now {
+        *record.timestamp_mut() = now;
+        *record.flags_mut() |= LASTING;
     }
 }
 
 /// Sets [`DIRECT`] on the records of a reply.
 #[inline(always)]
 pub fn mark_direct<F: Family>(reply: &F::Tuple) {
-    maps::change(F::replies(), reply, |record| *record.flags() |= DIRECT);
-    maps::change(F::half(), reply, |record| *record.flags() |= DIRECT);
+    maps::change(F::replies(), reply, |record| *record.flags_mut() |= DIRECT);
+    maps::change(F::half_open_table(), reply, |record| *record.flags_mut() |= DIRECT);
 }
 
 /// Whether [`DIRECT`] is set.
 #[inline(always)]
-pub fn is_direct<F: Family>(mut record: F::Endpoint) -> bool {
-    *record.flags() & DIRECT != 0
+pub fn is_direct<F: Family>(mut record: F::FlowRecord) -> bool {
+    *record.flags_mut() & DIRECT != 0
 }
 
 /// Deletes the record of a connection that may be open, by the tuple client → VIP.
@@ -305,11 +315,11 @@ pub fn remove_flow<F: Family>(flow: &F::Tuple) {
 #[inline(always)]
 pub fn forget<F: Family>(flow: &F::Tuple, reply: &F::Tuple) {
     // Missing entries are expected.
-    for map in [F::flows(), F::half()] {
+    for map in [F::flows(), F::half_open_table()] {
         let _ = map.remove(flow);
     }
     flow_cache::remove_connection::<F>(flow);
-    for map in [F::replies(), F::half()] {
+    for map in [F::replies(), F::half_open_table()] {
         let _ = map.remove(reply);
     }
 }

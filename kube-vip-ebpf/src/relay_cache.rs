@@ -8,7 +8,7 @@ use kube_vip_common::egress::Relayed;
 
 use crate::ethertype;
 use crate::family::{self, Family, V4, V6};
-use crate::frame::{self, Both, Cursor};
+use crate::frame::{self, Cursor, HeaderPair};
 use crate::hook::{Hook, Tc};
 use crate::maps::{self, RELAYED, RELAYED_FLOWS};
 use crate::plain::{self, FLAGS, Headers, SYN};
@@ -32,25 +32,29 @@ fn record<F: Family>(ctx: &TcContext) -> Option<()> {
     let headers = Cursor::read(ctx).take::<Headers<F>>()?;
     let key = cache_key::<F>(Tc(ctx.skb.skb), headers);
     let entry = RELAYED.get_ptr_mut(cache_index(key))?;
-    let Both(ethernet, _) = headers;
+    let HeaderPair(ethernet, _) = headers;
     // SAFETY: the value is per-CPU, and both programs run with bottom halves disabled.
     unsafe { *entry = Relayed { key, link: frame::addresses(ethernet), pad: 0 } };
     Some(())
 }
 
-/// Readdresses a reply to a Pod's outgoing connection to the next hop that nftables has used for its flow within this
-/// second, and lowers its TTL, so that it can bypass the IP stack. Returns `None` and leaves the packet unchanged if
-/// that is not possible.
+/// Relays a packet to another node without the IP stack: replaces its MAC addresses and lowers its TTL. The packet is a
+/// reply to a Pod's outgoing connection.
+///
+/// The next hop comes from a cache of the flows that nftables has relayed. Returns `None` and leaves the packet
+/// unchanged if that cache does not apply.
 #[inline(always)]
 pub(crate) fn relay<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<()> {
+    // The key includes the current second, so older entries do not match.
     let key = cache_key::<F>(ctx, headers);
-    // SAFETY: as in `record`.
+    // SAFETY: the value is per-CPU, and the programs that use it run with bottom halves disabled.
     let entry = unsafe { &*RELAYED.get_ptr(cache_index(key))? };
-    let Both(ethernet, Both(ip, transport)) = headers;
+    let HeaderPair(ethernet, HeaderPair(ip, transport)) = headers;
 
-    // The IP stack handles a cache miss, a frame for another MAC address, an expired TTL and a SYN.
+    // The IP stack handles a cache miss, a frame for another MAC address, an expired TTL and a SYN. `entry.link` holds
+    // the MAC addresses to send with: the next hop's, and this host's as the source.
     if entry.key != key
-        || !frame::is_for(frame::addresses(ethernet), entry.link)
+        || !frame::is_for_source_mac_of(frame::addresses(ethernet), entry.link)
         || F::ttl(ip) <= 1
         || (transport[FLAGS] & SYN != 0 && !plain::is_udp::<F>(ip))
     {
@@ -65,7 +69,10 @@ pub(crate) fn relay<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Opti
 /// Hashes the packet's 5-tuple with its interface and the current second. Cache entries thus expire each second, and
 /// nftables decides again.
 #[inline(always)]
-fn cache_key<F: Family>(ctx: impl Hook, Both(_, Both(ip, transport)): &Headers<F>) -> u64 {
+fn cache_key<F: Family>(
+    ctx: impl Hook,
+    HeaderPair(_, HeaderPair(ip, transport)): &Headers<F>,
+) -> u64 {
     let scope = u64::from(maps::clock()) << 32 | u64::from(ctx.ifindex());
     let flow = F::hash_flow(0, F::source(ip), F::destination(ip), plain::ports::<F>(ip, transport));
     flow.mix(scope).value()

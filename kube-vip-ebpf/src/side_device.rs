@@ -50,19 +50,21 @@ pub(crate) fn admit(ctx: &TcContext) -> bool {
 fn is_ours<F: Family>(ctx: &TcContext, ip_offset: usize) -> bool {
     let Ok(ip) = ctx.load::<F::Header>(ip_offset) else { return false };
     let destination = F::destination(&ip);
-    let Some(vip) = maps::vip(&F::address(destination)) else { return false };
+    let Some(address_entry) = maps::vip(&F::address(destination)) else { return false };
 
     // A `VIRTUAL` address moves between hosts, and is `HELD` while it is assigned to this one.
-    if vip.flags & VIRTUAL != 0 {
-        return vip.flags & HELD != 0;
+    if address_entry.flags & VIRTUAL != 0 {
+        return address_entry.flags & HELD != 0;
     }
     // Any other address must be one on which local backends listen (`SERVED`), and not one that is restricted to
     // its frontends (`GUARDED`).
-    if vip.flags & (SERVED | GUARDED) != SERVED {
+    if address_entry.flags & (SERVED | GUARDED) != SERVED {
         return false;
     }
 
-    let Some(protocol @ (protocol::TCP | protocol::UDP)) = F::bare(&ip) else { return false };
+    let Some(protocol @ (protocol::TCP | protocol::UDP)) = F::protocol_if_no_options(&ip) else {
+        return false;
+    };
     let Ok([_, destination_port]) = ctx.load::<[u16; 2]>(ip_offset + size_of::<F::Header>()) else {
         return false;
     };
@@ -76,7 +78,7 @@ fn is_ours<F: Family>(ctx: &TcContext, ip_offset: usize) -> bool {
 /// explicitly, because they must not be opened to devices other than uplinks.
 #[inline(always)]
 fn is_backend<F: Family>(address: F::Bytes, ports: Ports) -> bool {
-    let bit = F::bit(address).with_port(ports.destination);
+    let bit = F::filter_bit(address).with_port(ports.destination);
     if !FILTER.get(BACKENDS).is_some_and(|filter| bit.is_set(filter)) {
         return false;
     }

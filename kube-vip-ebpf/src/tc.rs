@@ -31,7 +31,10 @@ const READY: u32 = 1;
 /// Runs the balancer on one packet at TC ingress. The result means the same to TCX and to clsact with direct action.
 #[inline(always)]
 pub fn handle(ctx: &mut TcContext) -> i32 {
+    // The balancer keeps its pending changes in the control block, so remove what earlier layers have left there.
     Tc(ctx.skb.skb).clear_control_block();
+    // An unusual buffer is first made to look like a plain Ethernet frame. It is skipped if it is not for the balancer,
+    // such as a frame for a VLAN device above this one.
     if needs_preparation(ctx) {
         cold_path();
         if tc_prepare(ctx.skb.skb) == SKIP {
@@ -50,7 +53,7 @@ pub fn handle(ctx: &mut TcContext) -> i32 {
 fn needs_preparation(ctx: &TcContext) -> bool {
     let tc = Tc(ctx.skb.skb);
     tc.has_tag_or_other_mac()
-        || tc.linear() < tc.received()
+        || tc.linear_length() < tc.received_length()
         || device::mirror_target(ctx).is_some()
         || device::may_lack_ethernet(ctx)
         || side_device::exists()
@@ -65,7 +68,8 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     let tc = Tc(skb);
 
     if tc.has_tag_or_other_mac() {
-        // A test packet that the agent has sent to this host counts as balanced already.
+        // A test packet that the agent has sent to this host counts as balanced already. Such packets always have a
+        // tag, so that others need no check.
         if loopback::is_returned(&ctx) {
             return SKIP;
         }
@@ -74,7 +78,7 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
         device::mirror(&ctx);
 
         // A frame for a VIP's own MAC address is readdressed to this host. `Some(false)` means that this host does not
-        // own that VIP, or could not change the packet type.
+        // own that VIP, or could not change the packet type. `None` means that the frame is for no such VIP.
         if tc.is_for_other_mac() && virtual_mac::readdress(&mut ctx) == Some(false) {
             return SKIP;
         }
@@ -99,7 +103,7 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     }
 
     // The balancer can only access the linear part of the buffer directly.
-    if tc.linear() < tc.received() && !has_linear_headers(&ctx) {
+    if tc.linear_length() < tc.received_length() && !has_linear_headers(&ctx) {
         Packet::tc(&mut ctx).pull(MAX_HEADERS);
     }
     READY
@@ -109,16 +113,17 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn finish(ctx: &mut TcContext, action: Action) -> i32 {
     let tc = Tc(ctx.skb.skb);
-    // `TC_ACT_UNSPEC` continues with the next TC program, and `TC_ACT_OK` ends the chain. The latter is needed if an
-    // Ethernet header was added for a device without one: the kernel skips that header, but programs would misread it.
+    // `TC_ACT_UNSPEC` continues with the next TC program, and `TC_ACT_OK` ends the chain. On a device without Ethernet,
+    // such as WireGuard, we have added an Ethernet header. The kernel skips it, but later programs would misread it, so
+    // the chain must end.
     let verdict = match action {
         Action::Drop => return TC_ACT_SHOT,
-        // `Next` is an unrelated packet, which has no pending changes.
+        // `Next` is an unrelated packet, which has no pending changes. `Pass` is one that the balancer has handled.
         Action::Next if tc.has_added_ethernet() => return TC_ACT_OK,
         Action::Next => return TC_ACT_UNSPEC,
         Action::Pass if tc.has_added_ethernet() => {
-            // Without this mark, nftables could not tell a balanced packet from one that a WireGuard hub has addressed
-            // directly to a backend.
+            // Mark the packet as balanced. On a WireGuard device, nftables must tell it from one that the hub has
+            // addressed directly to a backend.
             tc.mark_as_own();
             TC_ACT_OK
         }
@@ -140,8 +145,8 @@ fn finish(ctx: &mut TcContext, action: Action) -> i32 {
 fn has_linear_headers(ctx: &TcContext) -> bool {
     let mut cursor = Cursor::read(ctx);
     match cursor.take::<EthHdr>().map_or(0, |ethernet| ethernet.ether_type) {
-        ethertype::IPV4 => take_transport_header::<V4>(cursor).is_some(),
-        ethertype::IPV6 => take_transport_header::<V6>(cursor).is_some(),
+        ethertype::IPV4 => check_transport_header::<V4>(cursor).is_some(),
+        ethertype::IPV6 => check_transport_header::<V6>(cursor).is_some(),
         _ => false,
     }
 }
@@ -149,11 +154,11 @@ fn has_linear_headers(ctx: &TcContext) -> bool {
 /// Returns `Some` if the cursor can reach a complete TCP or UDP header, behind an IP header without options and at most
 /// one tunnel header.
 #[inline(always)]
-fn take_transport_header<F: Family>(mut cursor: Cursor<'_, false>) -> Option<()> {
-    // `bare` returns the protocol of an IP header, unless that has IPv4 options or is an IPv4 fragment.
-    let mut next_protocol = F::bare(cursor.take()?)?;
+fn check_transport_header<F: Family>(mut cursor: Cursor<'_, false>) -> Option<()> {
+    // The cursor is read-only (`false`). IPv4 options and IPv4 fragments end the check.
+    let mut next_protocol = F::protocol_if_no_options(cursor.take()?)?;
     if next_protocol == F::ENCAPSULATED {
-        next_protocol = F::bare(cursor.take()?)?;
+        next_protocol = F::protocol_if_no_options(cursor.take()?)?;
     }
 
     match next_protocol {
@@ -173,7 +178,7 @@ fn add_ethernet(ctx: &mut TcContext) -> Option<()> {
     let destination_bit = match ether_type {
         ethertype::IPV4 => {
             let destination = ctx.load::<u32>(offset_of!(Ipv4Hdr, dst_addr)).ok()?;
-            V4::bit(destination.to_ne_bytes())
+            V4::filter_bit(destination.to_ne_bytes())
         }
         ethertype::IPV6 => {
             let [high, low] = ctx.load(offset_of!(Ipv6Hdr, dst_addr)).ok()?;

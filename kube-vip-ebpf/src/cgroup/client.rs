@@ -8,7 +8,7 @@ use kube_vip_common::source;
 
 use super::socket::{Call, SocketAddress, initial_namespace};
 use crate::family::{self, Family};
-use crate::frame::numbers;
+use crate::frame::address_words;
 use crate::maps::{self, NODES, SETTINGS};
 
 /// The network namespace of a socket.
@@ -16,8 +16,8 @@ use crate::maps::{self, NODES, SETTINGS};
 pub(super) enum Client {
     /// The agent's namespace.
     Host,
-    /// Another namespace, identified by its cookie.
-    Namespace(u64),
+    /// Another namespace, normally a Pod's, identified by its cookie.
+    Pod(u64),
 }
 
 impl Client {
@@ -34,7 +34,7 @@ impl Client {
 
         match call.namespace() {
             cookie if cookie == host_cookie => Some(Self::Host),
-            cookie if settings.flags & ALL_CLIENTS != 0 => Some(Self::Namespace(cookie)),
+            cookie if settings.flags & ALL_CLIENTS != 0 => Some(Self::Pod(cookie)),
             _ => None,
         }
     }
@@ -47,22 +47,25 @@ impl Client {
             return false;
         };
 
-        // The prefix that must be covered. `numbers` converts an address to two words, and `count_ones` a netmask to
-        // its length.
+        // Find the prefix that must be covered. A netmask has as many one bits as its prefix is long.
         let is_v4 = vip.v4().is_some();
         let (first_address, prefix_length) = match (self, is_v4) {
-            (Self::Host, true) => (numbers(&node.v4.octets), 32),
-            (Self::Host, false) => (numbers(&node.v6.octets), 128),
-            (Self::Namespace(_), true) => {
+            (Self::Host, true) => (address_words(&node.v4.octets), 32),
+            (Self::Host, false) => (address_words(&node.v6.octets), 128),
+            (Self::Pod(_), true) => {
                 let Range4 { network, mask } = node.pods4;
-                (numbers(&Address::from_v4(network).octets), u32::from_ne_bytes(mask).count_ones())
+                (
+                    address_words(&Address::from_v4(network).octets),
+                    u32::from_ne_bytes(mask).count_ones(),
+                )
             }
-            (Self::Namespace(_), false) => {
-                let [high, low] = numbers(&node.pods6.mask.octets);
-                (numbers(&node.pods6.network.octets), high.count_ones() + low.count_ones())
+            (Self::Pod(_), false) => {
+                let [high, low] = address_words(&node.pods6.mask.octets);
+                (address_words(&node.pods6.network.octets), high.count_ones() + low.count_ones())
             }
         };
 
+        // `source::bits` converts the length to that of a key in the trie of ranges.
         maps::source_ranges_cover(frontend_id, first_address, source::bits(is_v4, prefix_length))
     }
 
@@ -74,24 +77,24 @@ impl Client {
         match self {
             Self::Host if vip.v4().is_some() => Some(node.v4),
             Self::Host => Some(node.v6),
-            Self::Namespace(_) => None,
+            Self::Pod(_) => None,
         }
     }
 
     /// Hashes the client's identity, to select its backend under session affinity.
     ///
-    /// The source address is unknown before routing, so host processes use the host's first configured address; the
-    /// VIP's owner would select the same backend for their unredirected packets. Pods use their network namespace's
-    /// cookie, which is as stable as their address.
+    /// The source address is unknown before routing. Host processes therefore use the host's first configured address,
+    /// so that they get the same backend as if the VIP's owner had balanced their packets. Pods use their network
+    /// namespace's cookie, which is as stable as their address.
     #[inline(always)]
     pub(super) fn hash(self, seed: u64, vip: SocketAddress) -> FlowHash {
         match self {
-            Self::Namespace(cookie) => FlowHash::new(seed).mix(cookie),
+            Self::Pod(cookie) => FlowHash::new(seed).mix(cookie),
             Self::Host => match NODES.get(THIS_NODE.into()) {
                 Some(node) if vip.v4().is_some() => {
-                    family::V4::hash_client(seed, family::V4::of_node(node))
+                    family::V4::hash_client(seed, family::V4::node_address(node))
                 }
-                Some(node) => family::V6::hash_client(seed, family::V6::of_node(node)),
+                Some(node) => family::V6::hash_client(seed, family::V6::node_address(node)),
                 None => FlowHash::new(seed),
             },
         }

@@ -71,6 +71,8 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     let Some(frontend) = maps::frontend([high, low, ports.frontend_word()]) else {
         return Verdict::Proceed;
     };
+    // A retired frontend and the agent's health checks are not redirected, and neither is anything once a dead agent's
+    // time is up.
     if is_exempt(call, frontend.flags) {
         return Verdict::Proceed;
     }
@@ -80,8 +82,8 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
 
     let cookie = call.cookie();
     let earlier = if keeps_backend { earlier_backend(cookie, vip, protocol) } else { None };
-    // A socket that was redirected before a service proxy such as kube-proxy appeared keeps its backend, because a
-    // connected socket accepts no replies from another.
+    // A service proxy such as kube-proxy may handle the socket instead. That applies only if it has no backend yet,
+    // because a connected socket accepts no replies from another one.
     if earlier.is_none() && is_left_to_proxy(frontend, client, protocol) {
         return Verdict::Proceed;
     }
@@ -99,7 +101,7 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     if earlier.is_none() {
         // Count the new record, so that the agent enlarges the table in time. The result is ignored: the call is
         // redirected even if its record evicts another.
-        budget::spend(Group::Clients);
+        budget::reserve_entry(Group::Clients);
     }
     if !record_redirect(cookie, vip, backend, protocol, earlier.is_some()) {
         count::call(Reason::ClientUnrecorded);
@@ -157,7 +159,7 @@ fn handle_no_backend(frontend_flags: u32) -> Verdict {
 /// so. A container may have a sidecar that reads the destination, or no route to the Pods.
 #[inline(always)]
 fn is_left_to_proxy(frontend: Frontend, client: Client, protocol: u8) -> bool {
-    let is_pod = matches!(client, Client::Namespace(_)) && frontend.flags & PROXY_SERVES_PODS != 0;
+    let is_pod = matches!(client, Client::Pod(_)) && frontend.flags & PROXY_SERVES_PODS != 0;
     (is_pod || protocol == protocol::UDP) && maps::has_service_proxy()
 }
 
@@ -166,7 +168,7 @@ fn is_left_to_proxy(frontend: Frontend, client: Client, protocol: u8) -> bool {
 #[inline(always)]
 fn handle_excluded(client: Client) -> Verdict {
     match client {
-        Client::Namespace(_) => Verdict::Proceed,
+        Client::Pod(_) => Verdict::Proceed,
         Client::Host => {
             count::call(Reason::ClientExcluded);
             helpers::connection_refused();
@@ -179,7 +181,7 @@ fn handle_excluded(client: Client) -> Verdict {
 /// is still in service.
 #[inline(always)]
 fn earlier_backend(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
-    let record = maps::endpoint(&CLIENTS_REF, &client_key(cookie, vip, protocol, TO_BACKEND))?;
+    let record = maps::get_copy(&CLIENTS_REF, &client_key(cookie, vip, protocol, TO_BACKEND))?;
     let Backend { address, port, flags, .. } = *BACKENDS.get(record.backend)?;
     let address = SocketAddress::new(&address, port);
 
@@ -200,10 +202,11 @@ fn select_backend(frontend: Frontend, client: Client, vip: SocketAddress) -> Opt
         client.hash(frontend.seed, vip)
     };
 
-    // With affinity, a client whose slot has moved may have an override that keeps its backend.
+    // With affinity, a client whose slot has moved may be pinned to its old backend. That is looked up by source
+    // address, which is known only for the host's own sockets.
     let slot = match client.assumed_address(vip) {
         Some(address) if frontend.flags & CLIENT_AFFINITY != 0 => {
-            maps::affinity(address, frontend.id, pick::slot(frontend, hash))
+            maps::pinned_slot_or(address, frontend.id, pick::slot(frontend, hash))
         }
         _ => pick::slot(frontend, hash),
     };
@@ -231,7 +234,7 @@ fn record_redirect(
 ) -> bool {
     let reverse_key = client_key(cookie, backend.address, protocol, TO_VIP);
     // The lookup refreshes the reverse entry, so that the LRU does not evict it before the forward entry.
-    let is_up_to_date = maps::endpoint(&CLIENTS_REF, &reverse_key)
+    let is_up_to_date = maps::get_copy(&CLIENTS_REF, &reverse_key)
         .is_some_and(|entry| SocketAddress::new(&entry.address, entry.port) == vip);
     let has_reverse_entry =
         is_up_to_date || CLIENTS_REF.insert(reverse_key, client_entry(vip, backend.id), 0).is_ok();

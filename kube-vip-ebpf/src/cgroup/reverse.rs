@@ -12,7 +12,7 @@ use crate::maps::{self, CLIENTS_REF};
 #[inline(always)]
 pub(super) fn restore_vip<N: AddressFamily>(call: &Call) -> Verdict {
     let key = client_key(call.cookie(), N::address(call), call.protocol() as u8, TO_VIP);
-    if let Some(record) = maps::endpoint(&CLIENTS_REF, &key) {
+    if let Some(record) = maps::get_copy(&CLIENTS_REF, &key) {
         N::set_address(call, SocketAddress::new(&record.address, record.port));
     }
     Verdict::Proceed

@@ -4,7 +4,7 @@ use aya_ebpf::bindings::bpf_sock_addr;
 use aya_ebpf::helpers::generated as raw;
 use kube_vip_common::address::Address;
 
-use crate::frame::{numbers, octets};
+use crate::frame::{address_words, octets};
 
 /// A system call on a socket.
 pub struct Call(*mut bpf_sock_addr);
@@ -20,7 +20,7 @@ pub struct SocketAddress {
 impl SocketAddress {
     #[inline(always)]
     pub(super) fn new(address: &Address, port: u16) -> Self {
-        Self { address: numbers(&address.octets), port }
+        Self { address: address_words(&address.octets), port }
     }
 
     #[inline(always)]

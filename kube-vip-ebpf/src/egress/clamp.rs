@@ -49,7 +49,7 @@ fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
     let mut cursor = Cursor::read(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    if F::plain(ip, &mut cursor) != Some(protocol::TCP) {
+    if F::protocol_after_options(ip, &mut cursor) != Some(protocol::TCP) {
         return None;
     }
 
@@ -84,7 +84,8 @@ fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
 }
 
 /// Writes `new_mss` into the MSS option at offset `option_start`, and updates the checksum of the TCP header at offset
-/// `tcp_start`. Returns `Some(1)`, or `None` if a helper fails.
+/// `tcp_start`. Returns `None` if a helper fails, and otherwise `Some(1)`, which the calling eBPF function returns to
+/// mean "changed".
 #[inline(always)]
 fn replace_mss(
     ctx: &TcContext,
@@ -93,7 +94,7 @@ fn replace_mss(
     old_mss: u16,
     new_mss: u16,
 ) -> Option<i64> {
-    const IS_UDP: bool = false;
+    const NOT_UDP: bool = false;
     /// The value follows the option's kind and length.
     const VALUE_OFFSET: usize = 2;
 
@@ -105,7 +106,7 @@ fn replace_mss(
     };
 
     // The helper for ports serves any 16-bit field.
-    helpers::replace_port(ctx, tcp_start + CHECKSUM_OFFSET, old_word, new_word, IS_UDP).ok()?;
+    helpers::replace_port(ctx, tcp_start + CHECKSUM_OFFSET, old_word, new_word, NOT_UDP).ok()?;
     ctx.store(option_start + VALUE_OFFSET, &new_mss.to_be_bytes(), 0).ok()?;
     Some(1)
 }

@@ -26,7 +26,7 @@ struct Change<F: Family> {
     backend: (F::Bytes, u16),
     vip: (F::Bytes, u16),
     /// The client's substitute port and original port.
-    client_ports: (u16, u16),
+    substitute_and_original_port: (u16, u16),
     /// The quoted UDP checksum, or 0 if there is none.
     quoted_udp_checksum: u16,
 }
@@ -55,7 +55,7 @@ fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
     // The mask proves to the verifier that the offset is small.
     cursor.skip(ip_offset & 0xff);
     let ip = cursor.take::<F::Header>()?;
-    if F::payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
+    if F::skip_to_payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
         return None;
     }
 
@@ -68,7 +68,7 @@ fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
     // An ICMP error quotes the IP header of the offending packet, and the first eight bytes of its transport header.
     let quoted_ip_offset = cursor.offset(ctx);
     let quoted_ip = cursor.take::<F::Header>()?;
-    let protocol = F::payload(ctx, quoted_ip, &mut cursor).protocol()?;
+    let protocol = F::skip_to_payload(ctx, quoted_ip, &mut cursor).protocol()?;
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
         return None;
     }
@@ -77,7 +77,7 @@ fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
     // These bytes are the source port, the destination port and, for UDP, the length and the checksum.
     let [[s0, s1, d0, d1], [_, _, c0, c1]] = *cursor.take::<[Word; 2]>()?;
     // The quote must end within the length in the IP header, because the checksum covers no bytes beyond that.
-    if (cursor.offset(ctx) - ip_offset) as u64 > F::length(ip).into() {
+    if (cursor.offset(ctx) - ip_offset) as u64 > F::total_length(ip).into() {
         return None;
     }
 
@@ -96,14 +96,14 @@ fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
     // The record for the backend's replies holds the VIP and port that the client has used.
     let reply_tuple = F::tuple(backend, client, reply_ports);
     let reply_record =
-        record::reply::<F>(&reply_tuple).or_else(|| record::half::<F>(&reply_tuple))?;
-    let (vip, vip_port, backend_id) = F::parts(&reply_record);
+        record::reply::<F>(&reply_tuple).or_else(|| record::half_open::<F>(&reply_tuple))?;
+    let (vip, vip_port, backend_id) = F::record_parts(&reply_record);
     if handshake::is_unreachable::<F>([icmp_type, icmp_code]) {
         handshake::count(backend_id, handshake::REFUSED);
     }
 
     // If the client's port was replaced to avoid a collision, the record has the original.
-    let client_port = match reply_record.substitute_port() {
+    let client_port = match reply_record.new_client_port() {
         0 => reply_ports.destination,
         original => original,
     };
@@ -118,7 +118,7 @@ fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
         error_source: F::source(ip),
         backend: (backend, reply_ports.source),
         vip: (vip, vip_port),
-        client_ports: (reply_ports.destination, client_port),
+        substitute_and_original_port: (reply_ports.destination, client_port),
         quoted_udp_checksum,
     })
 }
@@ -143,7 +143,7 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
     } = *change;
     let (backend, backend_port) = change.backend;
     let (vip, vip_port) = change.vip;
-    let (substitute_port, client_port) = change.client_ports;
+    let (substitute_port, client_port) = change.substitute_and_original_port;
     let icmp_checksum_offset = icmp_offset + ICMP_CHECKSUM;
 
     // The quoted source port is a substitute if the client's own port collided with another flow.
@@ -158,7 +158,7 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
 
     // A quoted UDP checksum covers the address and the ports too. It is 0 if there is none.
     if quoted_udp_checksum != 0 {
-        let sum = F::change(backend, vip)
+        let sum = F::checksum_delta(backend, vip)
             .remove(backend_port.to_be().into())
             .add(vip_port.to_be().into())
             .remove(substitute_port.to_be().into())

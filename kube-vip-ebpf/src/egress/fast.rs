@@ -7,8 +7,8 @@ use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
 use super::{Action, reborrow};
-use crate::family::{self, Family, Ports, Record as _, V4, V6, quarters};
-use crate::frame::{Both, Cursor};
+use crate::family::{self, Family, Ports, Record as _, V4, V6, join_u16};
+use crate::frame::{Cursor, HeaderPair};
 use crate::hook::{ChecksumChange, Tc};
 use crate::maps::{self, FILTER};
 use crate::plain::{
@@ -22,7 +22,7 @@ use crate::{count, ethertype, helpers, relay_cache};
 pub(super) fn handle(ctx: &TcContext) -> Option<Action> {
     // The IPv4 layout is the shorter one, so it also serves to read the EtherType.
     let headers = Cursor::read(ctx).take::<Headers<V4>>()?;
-    let Both(ethernet, _) = headers;
+    let HeaderPair(ethernet, _) = headers;
     match ethernet.ether_type {
         ethertype::IPV4 => handle_reply::<V4>(ctx, headers),
         ethertype::IPV6 if family::has_v6() => handle_reply::<V6>(ctx, Cursor::read(ctx).take()?),
@@ -31,11 +31,11 @@ pub(super) fn handle(ctx: &TcContext) -> Option<Action> {
 }
 
 /// Restores the VIP as the source of a local backend's reply on an established flow, and passes unrelated packets.
-/// Returns `None`, as `decline` does, to leave the packet to the general path.
+/// Returns `None` to leave the packet to the general path; `decline` returns that with a hint that it is rare.
 #[inline(always)]
 fn handle_reply<F: Family>(
     ctx: &TcContext,
-    Both(_, Both(ip, transport)): &Headers<F>,
+    HeaderPair(_, HeaderPair(ip, transport)): &Headers<F>,
 ) -> Option<Action> {
     if !plain::is_plain::<F>(ip) {
         return decline();
@@ -43,7 +43,7 @@ fn handle_reply<F: Family>(
 
     let filter = FILTER.get(BACKENDS)?;
     // A bitmap of local backends' addresses and ports rules out most packets.
-    if !F::bit(F::source(ip)).with_port(ports::<F>(ip, transport).source).is_set(filter) {
+    if !F::filter_bit(F::source(ip)).with_port(ports::<F>(ip, transport).source).is_set(filter) {
         // If nftables has relayed this packet to another node, cache its next hop for the ingress fast path.
         if Tc(ctx.skb.skb).is_relayed() {
             relay_cache::record_relayed(ctx.skb.skb);
@@ -58,19 +58,20 @@ fn handle_reply<F: Family>(
 
     let reply_tuple = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
     // The record holds the VIP and port that the client has used.
-    let Some(reply_record) = maps::inlined(F::replies(), &reply_tuple) else {
-        // The replies of half-open flows need the general path. Other packets belong to no balanced flow.
-        return maps::in_place(F::half(), &reply_tuple).is_none().then_some(Action::Next);
+    let Some(reply_record) = maps::get_inlined(F::replies(), &reply_tuple) else {
+        // The reply of a half-open flow needs the general path (`None`). Any other packet belongs to no balanced flow,
+        // and passes.
+        return maps::get(F::half_open_table(), &reply_tuple).is_none().then_some(Action::Next);
     };
 
     // Only the general path restores a client port that was substituted, and refreshes a UDP timestamp once a second.
-    if reply_record.substitute_port() != 0
-        || (is_udp::<F>(ip) && reply_record.seen() != maps::clock())
+    if reply_record.new_client_port() != 0
+        || (is_udp::<F>(ip) && reply_record.timestamp() != maps::clock())
     {
         return decline();
     }
 
-    // The IPv6 headers need a stack frame of their own.
+    // The IPv6 headers need a stack frame of their own. `reborrow` passes the context to that function by value.
     let is_rewritten = if F::IS_V4 {
         rewrite::<F>(ctx, ip, transport, reply_record).is_ok()
     } else {
@@ -92,7 +93,7 @@ fn rewrite_outlined<F: Family>(
     ctx: TcContext,
     ip: &F::Header,
     transport: &plain::Transport,
-    reply_record: &F::Endpoint,
+    reply_record: &F::FlowRecord,
 ) -> bool {
     rewrite::<F>(&ctx, ip, transport, reply_record).is_ok()
 }
@@ -104,19 +105,20 @@ fn rewrite<F: Family>(
     ctx: &TcContext,
     ip: &F::Header,
     transport: &plain::Transport,
-    reply_record: &F::Endpoint,
+    reply_record: &F::FlowRecord,
 ) -> Result<(), i64> {
     let old_ports = ports::<F>(ip, transport);
     let is_udp = is_udp::<F>(ip);
-    let (vip, vip_port, _) = F::parts(reply_record);
+    let (vip, vip_port, _) = F::record_parts(reply_record);
     let change = ChecksumChange {
-        addresses: F::change(F::source(ip), vip),
+        addresses: F::checksum_delta(F::source(ip), vip),
         ports: Sum::default().remove(old_ports.source.to_be().into()).add(vip_port.to_be().into()),
         is_udp,
         may_be_partial: true,
     };
 
-    // Copy the transport header as 32-bit words, to edit and store it. Single fields are read as 16-bit halves.
+    // Copy the transport header as 32-bit words, to edit and store it. Single fields are read from a second view, of
+    // 16-bit words. So a byte offset is divided by 4 or by 2.
     let (old_words, _) = transport.as_chunks::<4>();
     let (half_words, _) = transport.as_chunks::<2>();
     let mut words: [u32; 5] = core::array::from_fn(|index| u32::from_ne_bytes(old_words[index]));
@@ -124,12 +126,15 @@ fn rewrite<F: Family>(
     let checksum_offset = if is_udp { UDP_CHECKSUM } else { TCP_CHECKSUM };
     let old_checksum =
         if is_udp { half_words[UDP_CHECKSUM / 2] } else { half_words[TCP_CHECKSUM / 2] };
-    // The checksum may be partial (offloaded), so one part of the change is stored, and a helper applies the rest.
+    // The checksum may be partial (offloaded), and must then not change with the port. Only the helper knows which it
+    // is. So half of the port's delta is stored now. The helper applies the address delta, and either doubles or
+    // cancels that half.
     let (new_checksum, pseudo_header_delta) = change.split(old_checksum);
 
     // The first word holds both ports.
     words[0] = Ports { source: vip_port, ..old_ports }.wire();
-    // The checksum shares its word with another field. In UDP, a checksum of 0 means none and must stay.
+    // The checksum shares its word with TCP's next field, or with UDP's previous one. In UDP, a checksum of 0 means
+    // none and must stay.
     if !is_udp {
         let urgent_pointer = half_words[TCP_CHECKSUM / 2 + 1];
         words[TCP_CHECKSUM / 4] = join_fields(new_checksum, urgent_pointer);
@@ -139,12 +144,17 @@ fn rewrite<F: Family>(
     }
 
     F::store_source_and_transport(ctx, ip, vip, words)?;
-    let transport_offset = size_of::<Both<EthHdr, F::Header>>();
-    helpers::replace_by_sum(ctx, transport_offset + checksum_offset, pseudo_header_delta, is_udp)
+    let transport_offset = size_of::<HeaderPair<EthHdr, F::Header>>();
+    helpers::update_l4_checksum(
+        ctx,
+        transport_offset + checksum_offset,
+        pseudo_header_delta,
+        is_udp,
+    )
 }
 
 /// Combines two adjacent 16-bit header fields into one word.
 #[inline(always)]
 fn join_fields(first: [u8; 2], second: [u8; 2]) -> u32 {
-    quarters(u16::from_ne_bytes(first), u16::from_ne_bytes(second))
+    join_u16(u16::from_ne_bytes(first), u16::from_ne_bytes(second))
 }

@@ -13,7 +13,7 @@ use network_types::ip::Ipv6Hdr;
 use super::Action;
 use crate::abandoned::{self, ClaimSource};
 use crate::family::{Family, Halves, V4, V6, protocol};
-use crate::frame::{Both, Cursor};
+use crate::frame::{Cursor, HeaderPair};
 use crate::{count, maps};
 
 const ROUTER_SOLICITATION: u8 = 133;
@@ -31,7 +31,7 @@ const NO_SOCKET: u32 = 65534;
 /// Drops an outgoing ARP packet whose sender address is a VIP that this host may not claim. The ARP header is at offset
 /// `arp_offset`.
 #[inline(never)]
-pub(super) fn arp(ctx: TcContext, arp_offset: usize) -> Action {
+pub(super) fn check_arp(ctx: TcContext, arp_offset: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
     // The mask proves to the verifier that the offset is small.
     cursor.skip(arp_offset & 0xff);
@@ -39,7 +39,8 @@ pub(super) fn arp(ctx: TcContext, arp_offset: usize) -> Action {
         return Action::Next;
     };
 
-    // Any ARP packet is an occasion to notice that the agent is gone; other paths rely on that.
+    // Check the agent's heartbeat, and record it if the agent is gone. Established flows never read the time, so this
+    // is done for every ARP packet.
     abandoned::update_agent_state();
     drop_forbidden_claim::<V4>(arp.spa, identify_sender(&ctx), Reason::ArpFenced)
 }
@@ -47,8 +48,8 @@ pub(super) fn arp(ctx: TcContext, arp_offset: usize) -> Action {
 /// Whether the IPv6 packet at the cursor is a neighbour discovery message that can update neighbour caches.
 #[inline(always)]
 pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
-    let packet = cursor.peek::<Both<Ipv6Hdr, u8>>();
-    packet.is_some_and(|Both(ip, kind)| {
+    let packet = cursor.peek::<HeaderPair<Ipv6Hdr, u8>>();
+    packet.is_some_and(|HeaderPair(ip, kind)| {
         ip.next_hdr == protocol::ICMPV6
             && matches!(kind, ROUTER_SOLICITATION | SOLICITATION | ADVERTISEMENT)
     })
@@ -57,7 +58,7 @@ pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
 /// Drops an outgoing IPv6 neighbour discovery message that claims a VIP which this host may not claim: an advertisement
 /// for the VIP, or any message with the VIP as its source. The IPv6 header is at `ip_offset`.
 #[inline(never)]
-pub(super) fn discovery(ctx: TcContext, ip_offset: usize) -> Action {
+pub(super) fn check_discovery(ctx: TcContext, ip_offset: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
     // The mask proves to the verifier that the offset is small.
     cursor.skip(ip_offset & 0xff);
@@ -68,12 +69,13 @@ pub(super) fn discovery(ctx: TcContext, ip_offset: usize) -> Action {
         return Action::Next;
     };
 
+    // The sender matters once the agent is gone: a process may then take a VIP over, whereas the kernel may only be
+    // speaking for a stale address. The kernel sends solicitations and solicited advertisements through an internal
+    // socket, so they only appear to come from a process.
     let mut claim_source = identify_sender(&ctx);
     if claim_source == ClaimSource::Process
         && (icmp[TYPE_OFFSET] != ADVERTISEMENT || icmp[FLAGS_OFFSET] & SOLICITED != 0)
     {
-        // The kernel sends solicitations and solicited advertisements through an internal socket, so they appear to
-        // come from a process.
         claim_source = ClaimSource::Kernel;
     }
 
@@ -109,6 +111,8 @@ fn drop_forbidden_claim<F: Family>(
     reason: Reason,
 ) -> Action {
     let address = F::address(sender);
+    // The map also has fixed host addresses. Only those with the flag `VIRTUAL` are VIPs. `allows_claim` is the usual
+    // check: while the agent runs, it allows only the owner.
     match maps::vip(&address).filter(|vip| vip.flags & VIRTUAL != 0) {
         Some(vip) if !abandoned::allows_claim(&address, vip, claim_source) => {
             count::reason(reason);

@@ -19,10 +19,11 @@ pub(super) fn remember<F: Family>(
     source: F::Bytes,
     client: F::Bytes,
     fragment_id: u32,
-    reply_record: &F::Endpoint,
+    reply_record: &F::FlowRecord,
 ) {
-    let (vip, _, backend_id) = F::parts(reply_record);
-    // At egress, `verdict` holds the backend's id, for which later fragments are counted. `link` and `ttl` are unused.
+    let (vip, _, backend_id) = F::record_parts(reply_record);
+    // The record type, `Fate`, is shared with ingress. Here its field `verdict` holds the backend's id, for which later
+    // fragments are counted. `link` and `ttl` are unused.
     let record = Fate {
         verdict: backend_id.into(),
         source: F::address(vip),
@@ -31,25 +32,27 @@ pub(super) fn remember<F: Family>(
         ttl: 0,
     };
 
+    // `LEFT` is the key's direction: outgoing.
     let key = FragmentKey::from_words(F::fragment_key(source, client, fragment_id, LEFT));
     // On failure, later fragments leave unchanged and the client cannot reassemble the packet.
     let _ = FRAGS_REF.insert(key, record, 0);
     // Count the new entry, so that the agent enlarges the table in time.
-    budget::spend(Group::Fragments);
+    budget::reserve_entry(Group::Fragments);
 }
 
 /// Rewrites the `source` of a non-first fragment to the VIP that was recorded for its first fragment, and counts it as
 /// a backend's reply. The fragment passes unchanged if there is no record, and is dropped if rewriting fails.
 #[inline(always)]
-pub(super) fn follow<F: Family>(
+pub(super) fn rewrite_later_fragment<F: Family>(
     ctx: &TcContext,
     ip_offset: usize,
     source: F::Bytes,
     client: F::Bytes,
     fragment_id: u32,
 ) -> Action {
+    // `LEFT` is the key's direction: outgoing.
     let key = F::fragment_key(source, client, fragment_id, LEFT);
-    let Some(record) = maps::fate(&FragmentKey::from_words(key)) else {
+    let Some(record) = maps::first_fragment_record(&FragmentKey::from_words(key)) else {
         return Action::Next;
     };
 

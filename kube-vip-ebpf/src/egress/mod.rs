@@ -96,7 +96,7 @@ impl SlowPath for V6 {
 /// Whether a local backend may have this address and port. The bitmap rules out most packets, but has false positives.
 #[inline(always)]
 fn may_be_backend<F: Family>(address: F::Bytes, port: u16) -> bool {
-    FILTER.get(BACKENDS).is_some_and(|filter| F::bit(address).with_port(port).is_set(filter))
+    FILTER.get(BACKENDS).is_some_and(|filter| F::filter_bit(address).with_port(port).is_set(filter))
 }
 
 /// The context by value, for a function that is not inlined.
@@ -109,16 +109,17 @@ fn reborrow(ctx: &TcContext) -> TcContext {
 /// its protocol.
 #[inline(always)]
 fn handle_tagged(ctx: &TcContext) -> Action {
-    // The low byte is the kind of payload, and the higher bits are its offset.
+    // Parse the tags. The low byte of the result is the kind of payload, and the higher bits are its offset.
     let kind_and_offset = slow_path::behind_tags(ctx.skb.skb);
-    // LLVM knows that the offset is small and would remove the mask that proves it to the verifier.
+    // The handlers mask the offset, to prove to the verifier that it is small. Without `black_box`, LLVM would remove
+    // those masks as redundant.
     let payload_offset = core::hint::black_box((kind_and_offset >> 8) as usize);
 
     match kind_and_offset & 0xff {
         slow_path::IPV4 => V4::run_slow_path(ctx, payload_offset),
         slow_path::IPV6 if family::has_v6() => V6::run_slow_path(ctx, payload_offset),
-        slow_path::DISCOVERY => fence::discovery(reborrow(ctx), payload_offset),
-        slow_path::ARP => fence::arp(reborrow(ctx), payload_offset),
+        slow_path::DISCOVERY => fence::check_discovery(reborrow(ctx), payload_offset),
+        slow_path::ARP => fence::check_arp(reborrow(ctx), payload_offset),
         _ => Action::Next,
     }
 }
@@ -158,10 +159,10 @@ fn process(ctx: &TcContext) -> Action {
         ethertype::IPV4 => reply::handle::<V4>(ctx, cursor),
         ethertype::IPV6 if !family::has_v6() => Action::Next,
         ethertype::IPV6 if fence::is_discovery(&cursor) => {
-            fence::discovery(reborrow(ctx), size_of::<EthHdr>())
+            fence::check_discovery(reborrow(ctx), size_of::<EthHdr>())
         }
         ethertype::IPV6 => reply::handle::<V6>(ctx, cursor),
-        ethertype::ARP => fence::arp(reborrow(ctx), size_of::<EthHdr>()),
+        ethertype::ARP => fence::check_arp(reborrow(ctx), size_of::<EthHdr>()),
         // The agent sends such frames in order to have this host receive them.
         loopback::ETHERTYPE => loopback::redirect_to_ingress(ctx),
         other if ethertype::is_tag(other) => handle_tagged(ctx),

@@ -9,7 +9,7 @@ use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
 use super::{Action, SlowPath, clamp, may_be_backend};
-use crate::family::{Family, Ports, Record as _, protocol, sequence};
+use crate::family::{Family, Ports, Record as _, encode_sequence, protocol};
 use crate::frame::{Cursor, Word};
 use crate::ingress::transport;
 use crate::maps;
@@ -34,7 +34,7 @@ pub(super) fn handle<F: Family + SlowPath>(
         return Action::Next;
     };
 
-    match F::plain(ip, &mut cursor) {
+    match F::protocol_after_options(ip, &mut cursor) {
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
             let flags = if protocol == protocol::TCP { handshake_flags(&cursor) } else { 0 };
             let outcome = rewrite::<F>(ctx, size_of::<EthHdr>(), ip, cursor, protocol, IS_PLAIN);
@@ -92,7 +92,7 @@ pub(super) fn rewrite<F: Family>(
     mut cursor: Cursor<'_, false>,
     protocol: u8,
     is_plain: bool,
-) -> Outcome<F::Endpoint> {
+) -> Outcome<F::FlowRecord> {
     let transport_offset = cursor.offset(ctx);
     let Some([s0, s1, d0, d1]) = cursor.peek::<[u8; 4]>() else {
         return Outcome::Unchanged;
@@ -110,14 +110,14 @@ pub(super) fn rewrite<F: Family>(
     // Find the flow's reply record, which holds the VIP and port that the client has used.
     let client = F::destination(ip);
     let reply_tuple = F::tuple(source, client, ports);
-    let state_bits = pack_state_bits(&mut cursor, protocol);
+    let ack_and_flags = pack_ack_and_flags(&mut cursor, protocol);
     // This is 0 unless the reply is a SYN-ACK or an SCTP INIT ACK.
-    let expected_ack = state_bits & EXPECTED_ACK_MASK;
+    let expected_ack = ack_and_flags & EXPECTED_ACK_MASK;
     let Some(reply_record) = refresh_reply_record::<F>(&reply_tuple, protocol, expected_ack) else {
         return Outcome::Unchanged;
     };
 
-    if reply_record.marks() & DIRECT != 0 && expected_ack != 0 {
+    if reply_record.flags() & DIRECT != 0 && expected_ack != 0 {
         // The client has since connected directly to the backend from the same port, and this SYN-ACK answers that
         // connection. The balanced flow's records are stale.
         record::forget::<F>(&record::flow_tuple::<F>(client, ports, reply_record), &reply_tuple);
@@ -125,11 +125,11 @@ pub(super) fn rewrite<F: Family>(
         return Outcome::Unchanged;
     }
 
-    track_refusal_and_close::<F>(&reply_tuple, reply_record, state_bits, is_plain);
+    track_refusal_and_close::<F>(&reply_tuple, reply_record, ack_and_flags, is_plain);
 
-    let (vip, vip_port, backend_id) = F::parts(reply_record);
+    let (vip, vip_port, backend_id) = F::record_parts(reply_record);
     // If the client's port was replaced to avoid a collision, restore it too.
-    let new_ports = match reply_record.substitute_port() {
+    let new_ports = match reply_record.new_client_port() {
         0 => Ports { source: vip_port, ..ports },
         client_port => Ports { source: vip_port, destination: client_port, ..ports },
     };
@@ -138,10 +138,11 @@ pub(super) fn rewrite<F: Family>(
     if is_plain
         && source == vip
         && new_ports.wire() == ports.wire()
-        && reply_record.marks() & UNTRANSLATED == 0
+        && reply_record.flags() & UNTRANSLATED == 0
     {
-        // The reply has the right source already, as those of a service proxy such as kube-proxy do. A flow that
-        // netfilter translates (`UNTRANSLATED`) has it too, but must still be reported as rewritten.
+        // The reply has the right source already, as those of a service proxy such as kube-proxy do. So has a flow that
+        // these programs leave `UNTRANSLATED` for netfilter. But that one must yield `Rewritten`, so that the caller
+        // can still withhold its reset or clamp its MSS.
         count::replied(backend_id, packets, bytes);
         return Outcome::Unchanged;
     }
@@ -163,20 +164,22 @@ pub(super) fn rewrite<F: Family>(
     }
 }
 
-/// Counts a backend's refusal of a connection, and records a FIN or RST in the flow's record if the packet `is_plain`.
-/// `state_bits` come from [`pack_state_bits`].
+/// Counts a backend's refusal of a connection, and records a FIN or RST in the flow's record if the packet `is_plain`:
+/// it has no VLAN tags, fragmentation or extension headers. The path for other packets lacks the stack space for that.
+///
+/// `ack_and_flags` comes from [`pack_ack_and_flags`].
 #[inline(always)]
 fn track_refusal_and_close<F: Family>(
     reply_tuple: &F::Tuple,
-    reply_record: &F::Endpoint,
-    state_bits: u64,
+    reply_record: &F::FlowRecord,
+    ack_and_flags: u64,
     is_plain: bool,
 ) {
-    if state_bits & REFUSAL_BIT != 0 {
+    if ack_and_flags & REFUSAL_BIT != 0 {
         handshake::count(reply_record.backend_id(), handshake::REFUSED);
     }
-    if is_plain && state_bits & CLOSE_MASK != 0 {
-        record::track_reply_close::<F>(reply_tuple, (state_bits >> FLAGS_SHIFT) as u32);
+    if is_plain && ack_and_flags & CLOSE_MASK != 0 {
+        record::track_reply_close::<F>(reply_tuple, (ack_and_flags >> FLAGS_SHIFT) as u32);
     }
 }
 
@@ -189,15 +192,15 @@ pub(super) fn segments_and_bytes(ctx: &TcContext, ip_offset: usize) -> (u64, u64
 /// Reads what a backend's reply says about the state of its connection, and packs it into one word to save stack.
 ///
 /// The low bits hold the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects (see [`sequence`]). The high bits
-/// hold the TCP flags as [`record::flag_bits`], and [`REFUSAL_BIT`] for the reset of a SYN.
+/// hold the TCP flags as [`record::flag_bits`], and [`REFUSAL_BIT`] for an RST that refuses a new connection.
 #[inline(always)]
-fn pack_state_bits(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
+fn pack_ack_and_flags(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     if protocol == protocol::TCP
         && let Some(tcp) = cursor.take::<TcpHdr>()
     {
-        let flags = transport::signs(tcp);
+        let flags = transport::read_tcp_flags(tcp);
         let handshake_bits = if flags.syn && flags.ack {
-            sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1))
+            encode_sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1))
         } else if flags.rst && tcp.seq == [0; 4] {
             // The reset of a SYN has sequence number 0 (RFC 9293 §3.10.7.1).
             REFUSAL_BIT
@@ -210,57 +213,58 @@ fn pack_state_bits(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     {
         // The initiate tag follows the common header (three words) and the chunk header (one word). The client echoes
         // it like an acknowledgement number.
-        sequence(u32::from_be_bytes(*initiate_tag))
+        encode_sequence(u32::from_be_bytes(*initiate_tag))
     } else {
         0
     }
 }
 
 const FLAGS_SHIFT: u32 = 33;
-/// The bits from [`pack_state_bits`] that hold the expected acknowledgement.
+/// The bits from [`pack_ack_and_flags`] that hold the expected acknowledgement.
 const EXPECTED_ACK_MASK: u64 = (1 << FLAGS_SHIFT) - 1;
-/// The bits from [`pack_state_bits`] for FIN and RST.
+/// The bits from [`pack_ack_and_flags`] for FIN and RST.
 const CLOSE_MASK: u64 = (record::CLOSE_BITS as u64) << FLAGS_SHIFT;
-/// The bit from [`pack_state_bits`] for the reset of a SYN.
+/// The bit from [`pack_ack_and_flags`] for the reset of a SYN.
 const REFUSAL_BIT: u64 = 1 << 40;
 
 /// Looks up the record for a backend's replies, which holds the VIP to restore, in the tables of established and
 /// half-open flows. Updates its handshake state or UDP timestamp.
 ///
-/// `expected_ack` is the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects, and 0 for other packets.
+/// For a SYN-ACK or an SCTP INIT ACK, `expected_ack` has the acknowledgement number that the client must send in its
+/// low 32 bits, and a marker bit above them. It is 0 for other packets.
 #[inline(always)]
 fn refresh_reply_record<F: Family>(
     reply_tuple: &F::Tuple,
     protocol: u8,
     expected_ack: u64,
-) -> Option<&'static F::Endpoint> {
+) -> Option<&'static F::FlowRecord> {
     // Most replies belong to an established flow. The answer to a handshake skips this lookup, because its connection
     // may reuse the tuple of a closing one.
     if expected_ack == 0
-        && let Some(established) = maps::in_place(F::replies(), reply_tuple)
+        && let Some(established) = maps::get(F::replies(), reply_tuple)
     {
         let now = maps::clock();
-        if protocol == protocol::UDP && established.seen() != now {
-            maps::change(F::replies(), reply_tuple, |record| *record.stamp() = now);
+        if protocol == protocol::UDP && established.timestamp() != now {
+            maps::change(F::replies(), reply_tuple, |record| *record.timestamp_mut() = now);
         }
         return Some(established);
     }
 
-    match maps::in_place_mut(F::half(), reply_tuple) {
+    match maps::get_mut(F::half_open_table(), reply_tuple) {
         Some(half_open) => {
             if protocol == protocol::UDP {
                 // UDP has no acknowledgement number, so the record keeps the time of the reply instead.
-                *half_open.stamp() = maps::clock();
-                record::answered::<F>(half_open, half_open.seen());
+                *half_open.timestamp_mut() = maps::clock();
+                record::answered::<F>(half_open, half_open.timestamp());
             } else if expected_ack != 0 {
                 record::answered::<F>(half_open, expected_ack as u32);
             }
             Some(half_open)
         }
         None if expected_ack != 0 => {
-            // A new connection reuses established records. Its last ACK will not be noticed, so its handshake counts as
-            // completed at once.
-            let established = maps::in_place(F::replies(), reply_tuple)?;
+            // There is no half-open record, so this connection has reused the established records of an earlier one.
+            // Its last ACK will be delivered like any other segment, so count its handshake as completed now.
+            let established = maps::get(F::replies(), reply_tuple)?;
             handshake::count(established.backend_id(), handshake::ANSWERED | handshake::COMPLETED);
             Some(established)
         }

@@ -22,8 +22,8 @@ fn withhold<F: Family>(ctx: &TcContext, backend_id: u32) -> Option<bool> {
     let mut cursor = Cursor::read(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    // This moves the cursor past any IPv4 options.
-    F::plain(ip, &mut cursor)?;
+    // Move the cursor past any IPv4 options. This fails for an IPv4 fragment or a malformed header.
+    F::protocol_after_options(ip, &mut cursor)?;
     let tcp = cursor.take::<TcpHdr>()?;
 
     // The reset of a SYN has sequence number 0 (RFC 9293 §3.10.7.1).

@@ -72,7 +72,7 @@ fn handle<F: Family>(ctx: TcContext, ip_offset: usize) -> i32 {
 
     let source = F::source(ip);
     let client = F::destination(ip);
-    let payload = F::payload(&ctx, ip, &mut cursor);
+    let payload = F::skip_to_payload(&ctx, ip, &mut cursor);
     let fragment_id = cursor.fragment;
 
     let (protocol, is_first_fragment) = match payload {
@@ -81,7 +81,13 @@ fn handle<F: Family>(ctx: TcContext, ip_offset: usize) -> i32 {
         Payload::FirstFragment(protocol) => (protocol, true),
         Payload::LaterFragment => {
             // It has no ports, so it gets the source that was recorded for the first fragment.
-            return fragments::follow::<F>(&ctx, ip_offset, source, client, fragment_id) as i32;
+            return fragments::rewrite_later_fragment::<F>(
+                &ctx,
+                ip_offset,
+                source,
+                client,
+                fragment_id,
+            ) as i32;
         }
         Payload::Malformed => return Action::Next as i32,
     };

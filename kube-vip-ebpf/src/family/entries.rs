@@ -3,7 +3,7 @@
 use kube_vip_common::flow::{ANSWERED, Endpoint4, Endpoint6};
 use kube_vip_common::nat::{Nat4, Nat6, REPLY};
 
-use super::{Halves, Link, NatState, Ports, sequence};
+use super::{Halves, Link, NatState, Ports, encode_sequence};
 use crate::frame::Key as _;
 
 /// Common accessors for IPv4 and IPv6 flow records.
@@ -13,20 +13,22 @@ pub trait Record: Copy {
     fn copy(&self) -> Self;
     /// The backend's index into `BACKENDS`.
     fn backend_id(&self) -> u32;
-    /// Reads [`client_port`](Self::client_port).
-    fn substitute_port(&self) -> u16;
+    /// Client port to rewrite to, host order, or 0 to keep it. A flow record has the substitute port, and a reply
+    /// record the original one.
+    fn new_client_port(&self) -> u16;
     /// The acknowledgement expected from the client, encoded by [`sequence`]; 0 until the backend has replied.
-    fn answer(&self) -> u64;
-    /// Reads [`stamp`](Self::stamp).
-    fn seen(&self) -> u32;
-    /// Reads [`flags`](Self::flags).
-    fn marks(&self) -> u16;
+    fn expected_ack(&self) -> u64;
+    /// A time in `CLOCK` seconds. In the half-open record of a TCP or SCTP reply, it is the expected acknowledgement
+    /// number instead.
+    fn timestamp(&self) -> u32;
     /// Flags such as [`DIRECT`](kube_vip_common::flow::DIRECT).
-    fn flags(&mut self) -> &mut u16;
-    /// Client port to rewrite to, host order, or 0 to keep it.
-    fn client_port(&mut self) -> &mut u16;
-    /// A time or a sequence number.
-    fn stamp(&mut self) -> &mut u32;
+    fn flags(&self) -> u16;
+    /// Like [`Self::flags`], for writing.
+    fn flags_mut(&mut self) -> &mut u16;
+    /// Like [`Self::new_client_port`], for writing.
+    fn new_client_port_mut(&mut self) -> &mut u16;
+    /// Like [`Self::timestamp`], for writing.
+    fn timestamp_mut(&mut self) -> &mut u32;
 }
 
 macro_rules! record {
@@ -34,7 +36,7 @@ macro_rules! record {
         $(impl Record for $endpoint {
             #[inline(always)]
             fn copy(&self) -> Self {
-                self.whole()
+                self.copy_by_words()
             }
 
             #[inline(always)]
@@ -43,37 +45,37 @@ macro_rules! record {
             }
 
             #[inline(always)]
-            fn substitute_port(&self) -> u16 {
+            fn new_client_port(&self) -> u16 {
                 self.client_port
             }
 
             #[inline(always)]
-            fn answer(&self) -> u64 {
-                if self.flags & ANSWERED != 0 { sequence(self.stamp) } else { 0 }
+            fn expected_ack(&self) -> u64 {
+                if self.flags & ANSWERED != 0 { encode_sequence(self.stamp) } else { 0 }
             }
 
             #[inline(always)]
-            fn seen(&self) -> u32 {
+            fn timestamp(&self) -> u32 {
                 self.stamp
             }
 
             #[inline(always)]
-            fn marks(&self) -> u16 {
+            fn flags(&self) -> u16 {
                 self.flags
             }
 
             #[inline(always)]
-            fn flags(&mut self) -> &mut u16 {
+            fn flags_mut(&mut self) -> &mut u16 {
                 &mut self.flags
             }
 
             #[inline(always)]
-            fn client_port(&mut self) -> &mut u16 {
+            fn new_client_port_mut(&mut self) -> &mut u16 {
                 &mut self.client_port
             }
 
             #[inline(always)]
-            fn stamp(&mut self) -> &mut u32 {
+            fn timestamp_mut(&mut self) -> &mut u32 {
                 &mut self.stamp
             }
         })+

@@ -46,7 +46,7 @@ impl Chain {
     }
 
     #[inline(always)]
-    fn id(&self) -> u32 {
+    fn fragment_id(&self) -> u32 {
         (self.0 >> ID_SHIFT) as u32
     }
 
@@ -63,11 +63,12 @@ impl Chain {
     }
 }
 
-/// Walks the IPv6 extension headers from offset `start`, where `next_header` is the first one's type. Returns a
-/// [`Chain`], one word that packs their total length, the upper-layer protocol, and the kind and id of a fragment.
+/// Walks the IPv6 extension headers from offset `start`, where `next_header` is the first one's type. Returns the word
+/// inside a [`Chain`], which packs their total length, the upper-layer protocol, and the kind and id of a fragment.
 #[inline(always)]
 fn walk(frame: impl Frame, start: u64, mut next_header: u8) -> u64 {
-    // SAFETY: `start` is the position of the cursor given to `skip`, which has handed out nothing beyond it.
+    // SAFETY: this read-only (`false`) cursor reads only from `start` on. That is the position of the caller's own
+    // cursor, so none of those bytes is borrowed yet.
     let mut cursor = unsafe { Cursor::<false>::unchecked(frame) };
     // The mask proves to the verifier that the offset is small.
     cursor.skip((start & LENGTH_MASK) as usize);
@@ -144,7 +145,8 @@ pub(super) fn skip<F: Frame, const W: bool>(
     }
 
     let start = cursor.offset(frame) as u64;
-    // The walk normally runs in a global function, which the verifier checks only once. Each hook has its own.
+    // `walk` normally runs in a global function for XDP or for TC, which the verifier checks only once. Callers that
+    // have no stack left for that call ask for it to be inlined.
     let chain = Chain(match frame.raw() {
         _ if F::INLINES_EXTENSIONS => walk(frame, start, next_header),
         Raw::Xdp(ctx) => extensions(ctx, start, next_header.into()),
@@ -152,6 +154,6 @@ pub(super) fn skip<F: Frame, const W: bool>(
     });
 
     cursor.skip(chain.length());
-    cursor.fragment = chain.id();
+    cursor.fragment = chain.fragment_id();
     chain.payload()
 }

@@ -76,32 +76,32 @@ impl Ports {
     /// The last word of a flow key.
     #[inline(always)]
     fn word(self) -> u64 {
-        halves(quarters(self.source, self.destination), self.protocol.into())
+        join_u32(join_u16(self.source, self.destination), self.protocol.into())
     }
 
     /// Both ports in network byte order.
     #[inline(always)]
     pub(crate) fn wire(self) -> u32 {
-        quarters(self.source.to_be(), self.destination.to_be())
+        join_u16(self.source.to_be(), self.destination.to_be())
     }
 
     /// The last word of a `FRONTENDS` key.
     #[inline(always)]
     pub fn frontend_word(self) -> u64 {
-        halves(quarters(self.destination, self.protocol.into()), 0)
+        join_u32(join_u16(self.destination, self.protocol.into()), 0)
     }
 }
 
 /// Encodes a sequence number as a non-zero word, leaving 0 for "none". An `Option` would take two registers, one of
 /// them sometimes uninitialised.
 #[inline(always)]
-pub const fn sequence(number: u32) -> u64 {
+pub const fn encode_sequence(number: u32) -> u64 {
     1 << 32 | number as u64
 }
 
 /// Combines two 32-bit words into the 64-bit word that has `first` at the lower memory address.
 #[inline(always)]
-fn halves(first: u32, second: u32) -> u64 {
+fn join_u32(first: u32, second: u32) -> u64 {
     // Building the word from bytes would cost a mask and an `or` for each byte.
     let first = u64::from(first);
     let second = u64::from(second);
@@ -110,7 +110,7 @@ fn halves(first: u32, second: u32) -> u64 {
 
 /// Combines two 16-bit words into the 32-bit word that has `first` at the lower memory address.
 #[inline(always)]
-pub(crate) fn quarters(first: u16, second: u16) -> u32 {
+pub(crate) fn join_u16(first: u16, second: u16) -> u32 {
     let first = u32::from(first);
     let second = u32::from(second);
     if cfg!(target_endian = "little") { first | second << 16 } else { first << 16 | second }
@@ -192,7 +192,8 @@ impl PackedPayload {
     /// Unpacks the word, whose low byte is the protocol, and whose higher bits say what kind of payload it is.
     #[inline(always)]
     pub fn payload(self) -> Payload {
-        // Prevents LLVM from unpacking early.
+        // Without `black_box`, LLVM could unpack the word earlier, and keep the enum on the stack. Older verifiers
+        // reject its uninitialised byte.
         let number = core::hint::black_box(self.0);
         match number & !0xff {
             0 => Payload::Protocol(number as u8),
@@ -225,7 +226,7 @@ pub trait Family {
     /// Key of the flow maps.
     type Tuple: 'static;
     /// Value of the flow maps.
-    type Endpoint: Record + 'static;
+    type FlowRecord: Record + 'static;
     /// Value of `NAT4` or `NAT6`.
     type Nat: NatEntry<Bytes = Self::Bytes> + 'static;
 
@@ -274,16 +275,19 @@ pub trait Family {
     /// The pseudo-header sum (RFC 9293 §3.1, RFC 8200 §8.1).
     fn pseudo(source: Self::Bytes, destination: Self::Bytes, protocol: u8, length: u16) -> Sum;
     /// Total packet length according to the header.
-    fn length(ip: &Self::Header) -> u32;
+    fn total_length(ip: &Self::Header) -> u32;
     /// Whether errors and resets may be sent to this source (RFC 1122 §3.2.2, RFC 4443 §2.4).
     fn is_answerable(source: Self::Bytes) -> bool;
     /// Fast-path parser: skips IPv4 options and returns the next protocol. For fragments and extension headers the
     /// result is `None` or a number other than TCP and UDP.
-    fn plain<const W: bool>(ip: &Self::Header, cursor: &mut Cursor<'_, W>) -> Option<u8>;
-    /// Like [`plain`](Self::plain), but `None` if there are IPv4 options.
-    fn bare(ip: &Self::Header) -> Option<u8>;
+    fn protocol_after_options<const W: bool>(
+        ip: &Self::Header,
+        cursor: &mut Cursor<'_, W>,
+    ) -> Option<u8>;
+    /// Like [`Self::protocol_after_options`], but `None` if there are IPv4 options.
+    fn protocol_if_no_options(ip: &Self::Header) -> Option<u8>;
     /// Skips options or extension headers and classifies the payload.
-    fn payload<const W: bool>(
+    fn skip_to_payload<const W: bool>(
         frame: impl Frame,
         ip: &Self::Header,
         cursor: &mut Cursor<'_, W>,
@@ -298,7 +302,7 @@ pub trait Family {
     /// Whether this ICMP type is an error that quotes a packet.
     fn is_error(kind: u8) -> bool;
     /// The ICMP checksum delta for changing an address in the outer or quoted header.
-    fn error_change(old: Self::Bytes, new: Self::Bytes) -> Sum;
+    fn icmp_checksum_delta(old: Self::Bytes, new: Self::Bytes) -> Sum;
 
     /// Converts an address to its map representation.
     fn address(bytes: Self::Bytes) -> Address;
@@ -314,15 +318,15 @@ pub trait Family {
     /// Converts an address from its map representation.
     fn bytes(address: &Address) -> Self::Bytes;
     /// The address's bit in `FILTER`.
-    fn bit(bytes: Self::Bytes) -> Bit;
+    fn filter_bit(bytes: Self::Bytes) -> Bit;
     /// This family's address of a node.
-    fn of_node(node: &Node) -> Self::Bytes;
+    fn node_address(node: &Node) -> Self::Bytes;
     /// Whether an address is in the node's Pod CIDR.
     fn is_pod_of(node: &Node, address: Self::Bytes) -> bool;
     /// This family's next hop to a node.
     fn hop(node: &Node) -> &Hop;
     /// The checksum delta for replacing `old` with `new`.
-    fn change(old: Self::Bytes, new: Self::Bytes) -> Sum;
+    fn checksum_delta(old: Self::Bytes, new: Self::Bytes) -> Sum;
 
     /// Hash of the client's address alone.
     fn hash_client(seed: u64, source: Self::Bytes) -> FlowHash;
@@ -339,9 +343,9 @@ pub trait Family {
     /// Source, destination and ports of a key of the flow maps.
     fn tuple_parts(tuple: &Self::Tuple) -> (Self::Bytes, Self::Bytes, Ports);
     /// Value of the flow maps.
-    fn endpoint(address: Self::Bytes, port: u16, backend: u32) -> Self::Endpoint;
+    fn new_record(address: Self::Bytes, port: u16, backend: u32) -> Self::FlowRecord;
     /// Address, port and backend of a value of the flow maps.
-    fn parts(endpoint: &Self::Endpoint) -> (Self::Bytes, u16, u32);
+    fn record_parts(endpoint: &Self::FlowRecord) -> (Self::Bytes, u16, u32);
 
     /// The tuple itself, if this is IPv4.
     #[inline(always)]
@@ -353,12 +357,12 @@ pub trait Family {
     /// `REVERSE4` or `REVERSE6`.
     fn replies() -> &'static Records<Self>;
     /// `HALF4` or `HALF6`.
-    fn half() -> &'static Records<Self>;
+    fn half_open_table() -> &'static Records<Self>;
     /// `STRAYS4` or `STRAYS6`.
     fn strays() -> &'static FlowTable<Self::Tuple, Stray>;
 
     /// Looks up `NAT4` or `NAT6`.
-    fn translation(tuple: &Self::Tuple) -> Option<&'static Self::Nat>;
+    fn nat_entry(tuple: &Self::Tuple) -> Option<&'static Self::Nat>;
     /// Whether the NAT entry for `tuple` exists and is the reverse of `flow`.
     fn nat_is_reverse(tuple: &Self::Tuple, flow: &Self::Tuple) -> bool;
     /// The state of a NAT entry.
@@ -423,4 +427,4 @@ pub trait Family {
 }
 
 /// A flow table.
-pub type Records<F> = FlowTable<<F as Family>::Tuple, <F as Family>::Endpoint>;
+pub type Records<F> = FlowTable<<F as Family>::Tuple, <F as Family>::FlowRecord>;

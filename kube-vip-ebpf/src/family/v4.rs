@@ -63,7 +63,7 @@ impl Family for V4 {
     type Header = Ipv4Hdr;
     type Bytes = [u8; 4];
     type Tuple = Tuple4;
-    type Endpoint = Endpoint4;
+    type FlowRecord = Endpoint4;
     type Nat = Nat4;
 
     const ICMP: u8 = protocol::ICMP;
@@ -101,14 +101,14 @@ impl Family for V4 {
 
     #[inline(always)]
     fn set_destination(_: impl Hook, ip: &mut Ipv4Hdr, destination: [u8; 4]) {
-        let change = Self::change(ip.dst_addr, destination);
+        let change = Self::checksum_delta(ip.dst_addr, destination);
         ip.check = change.update(u16::from_ne_bytes(ip.check)).to_ne_bytes();
         ip.dst_addr = destination;
     }
 
     #[inline(always)]
     fn set_source(_: impl Hook, ip: &mut Ipv4Hdr, source: [u8; 4]) {
-        let change = Self::change(ip.src_addr, source);
+        let change = Self::checksum_delta(ip.src_addr, source);
         ip.check = change.update(u16::from_ne_bytes(ip.check)).to_ne_bytes();
         ip.src_addr = source;
     }
@@ -183,7 +183,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn length(ip: &Ipv4Hdr) -> u32 {
+    fn total_length(ip: &Ipv4Hdr) -> u32 {
         u16::from_be_bytes(ip.tot_len).into()
     }
 
@@ -195,7 +195,10 @@ impl Family for V4 {
 
     /// Skips any options and returns the protocol, or `None` for a fragment or a malformed header.
     #[inline(always)]
-    fn plain<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Option<u8> {
+    fn protocol_after_options<const W: bool>(
+        ip: &Ipv4Hdr,
+        cursor: &mut Cursor<'_, W>,
+    ) -> Option<u8> {
         match classify_payload(ip, cursor) {
             Payload::Protocol(protocol) => Some(protocol),
             _ => None,
@@ -203,14 +206,18 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn bare(ip: &Ipv4Hdr) -> Option<u8> {
+    fn protocol_if_no_options(ip: &Ipv4Hdr) -> Option<u8> {
         let is_whole = u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT_MASK) == 0;
         (ip.vihl & 0xf == 5 && is_whole).then_some(ip.proto)
     }
 
     /// Skips any options, classifies the payload, and stores the packet's fragment id in the cursor.
     #[inline(always)]
-    fn payload<const W: bool>(_: impl Frame, ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
+    fn skip_to_payload<const W: bool>(
+        _: impl Frame,
+        ip: &Ipv4Hdr,
+        cursor: &mut Cursor<'_, W>,
+    ) -> Payload {
         // Identification and protocol distinguish fragmented packets between two addresses (RFC 791 §3.2).
         let [high, low] = ip.id;
         cursor.fragment = u32::from_ne_bytes([high, low, ip.proto, 0]);
@@ -221,7 +228,7 @@ impl Family for V4 {
     /// addresses, followed by both ports.
     #[inline(always)]
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv4Hdr, ports: Ports) -> bool {
-        let tuple = [join_addresses(ip.src_addr, ip.dst_addr), super::halves(ports.wire(), 0)];
+        let tuple = [join_addresses(ip.src_addr, ip.dst_addr), super::join_u32(ports.wire(), 0)];
         helpers::has_connected_socket(ctx, &tuple, SOCKET_TUPLE_BYTES)
     }
 
@@ -230,7 +237,7 @@ impl Family for V4 {
     #[inline(always)]
     fn has_connection(ctx: impl Hook, arriving: &Tuple4) -> bool {
         let (source, destination, ports) = Self::tuple_parts(arriving);
-        let tuple = [join_addresses(source, destination), super::halves(ports.wire(), 0)];
+        let tuple = [join_addresses(source, destination), super::join_u32(ports.wire(), 0)];
         helpers::has_connection(ctx, &tuple, SOCKET_TUPLE_BYTES, ports.protocol)
     }
 
@@ -241,7 +248,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn error_change(_: [u8; 4], _: [u8; 4]) -> Sum {
+    fn icmp_checksum_delta(_: [u8; 4], _: [u8; 4]) -> Sum {
         // The quoted header's checksum cancels out the change, and ICMP has no pseudo-header.
         Sum::default()
     }
@@ -254,8 +261,8 @@ impl Family for V4 {
     /// Builds the `FRONTENDS` key as three words: the IPv4-mapped address (`::ffff:a.b.c.d`), then port and protocol.
     #[inline(always)]
     fn frontend_key(destination: [u8; 4], ports: Ports) -> [u64; 3] {
-        let mapped_prefix = super::quarters(0, 0xffff);
-        let address_low = super::halves(mapped_prefix, u32::from_ne_bytes(destination));
+        let mapped_prefix = super::join_u16(0, 0xffff);
+        let address_low = super::join_u32(mapped_prefix, u32::from_ne_bytes(destination));
         [0, address_low, ports.frontend_word()]
     }
 
@@ -263,7 +270,7 @@ impl Family for V4 {
     #[inline(always)]
     fn fragment_key(source: [u8; 4], destination: [u8; 4], id: u32, direction: u32) -> [u64; 5] {
         let word = |[a, b, c, d]: [u8; 4]| u64::from_ne_bytes([0, 0, 0xff, 0xff, a, b, c, d]);
-        [0, word(source), 0, word(destination), super::halves(id, direction)]
+        [0, word(source), 0, word(destination), super::join_u32(id, direction)]
     }
 
     #[inline(always)]
@@ -272,12 +279,12 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn bit(bytes: [u8; 4]) -> Bit {
+    fn filter_bit(bytes: [u8; 4]) -> Bit {
         Bit::of_v4(u32::from_ne_bytes(bytes))
     }
 
     #[inline(always)]
-    fn of_node(node: &Node) -> [u8; 4] {
+    fn node_address(node: &Node) -> [u8; 4] {
         node.v4.v4()
     }
 
@@ -295,7 +302,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn change(old: [u8; 4], new: [u8; 4]) -> Sum {
+    fn checksum_delta(old: [u8; 4], new: [u8; 4]) -> Sum {
         Sum::default().remove(u32::from_ne_bytes(old)).add(u32::from_ne_bytes(new))
     }
 
@@ -316,7 +323,7 @@ impl Family for V4 {
     fn tuple(source: [u8; 4], destination: [u8; 4], p: Ports) -> Tuple4 {
         let source = u32::from_ne_bytes(source);
         let destination = u32::from_ne_bytes(destination);
-        Tuple4::from_words([super::halves(source, destination), p.word()])
+        Tuple4::from_words([super::join_u32(source, destination), p.word()])
     }
 
     #[inline(always)]
@@ -330,13 +337,13 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn endpoint(address: [u8; 4], port: u16, backend: u32) -> Endpoint4 {
-        let first = super::halves(u32::from_ne_bytes(address), super::quarters(port, 0));
-        Endpoint4::from_words([first, super::halves(backend, 0), 0])
+    fn new_record(address: [u8; 4], port: u16, backend: u32) -> Endpoint4 {
+        let first = super::join_u32(u32::from_ne_bytes(address), super::join_u16(port, 0));
+        Endpoint4::from_words([first, super::join_u32(backend, 0), 0])
     }
 
     #[inline(always)]
-    fn parts(endpoint: &Endpoint4) -> ([u8; 4], u16, u32) {
+    fn record_parts(endpoint: &Endpoint4) -> ([u8; 4], u16, u32) {
         (endpoint.address, endpoint.port, endpoint.backend)
     }
 
@@ -356,7 +363,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn half() -> &'static Records<Self> {
+    fn half_open_table() -> &'static Records<Self> {
         &HALF4_REF
     }
 
@@ -366,15 +373,15 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn translation(tuple: &Tuple4) -> Option<&'static Nat4> {
-        Some(maps::inlined(&NAT4_REF, tuple)?)
+    fn nat_entry(tuple: &Tuple4) -> Option<&'static Nat4> {
+        Some(maps::get_inlined(&NAT4_REF, tuple)?)
     }
 
     /// Whether a NAT entry for `tuple` exists and is the opposite direction of `flow`: it rewrites packets to `flow`
     /// with source and destination swapped.
     #[inline(always)]
     fn nat_is_reverse(tuple: &Tuple4, flow: &Tuple4) -> bool {
-        let Some(nat) = Self::translation(tuple) else { return false };
+        let Some(nat) = Self::nat_entry(tuple) else { return false };
 
         (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
             && (nat.source, nat.destination) == (flow.destination, flow.source)
@@ -425,7 +432,7 @@ impl Family for V4 {
     /// (interface index 0).
     #[inline(always)]
     fn nat_update(tuple: &Tuple4, tracking: NatState, link: Link) {
-        if let Some(nat) = maps::inlined(&NAT4_REF, tuple) {
+        if let Some(nat) = maps::get_inlined(&NAT4_REF, tuple) {
             nat.state = tracking.state;
             nat.seen = tracking.seen;
             if link.ifindex != 0 {
@@ -459,7 +466,7 @@ impl Family for V4 {
 
     #[inline(always)]
     fn replace_in_error(_: &TcContext, _: usize, _: [u8; 4], _: [u8; 4]) -> Result<(), i64> {
-        // As in `error_change`.
+        // As in `icmp_checksum_delta`.
         Ok(())
     }
 
@@ -481,7 +488,7 @@ impl Family for V4 {
         ip: &Ipv4Hdr,
         new: [u8; 4],
     ) -> Result<(), i64> {
-        let check = Self::change(ip.src_addr, new).update(u16::from_ne_bytes(ip.check));
+        let check = Self::checksum_delta(ip.src_addr, new).update(u16::from_ne_bytes(ip.check));
         // TTL, protocol, checksum and source are adjacent in the header, so they are stored as one aligned word.
         let [check0, check1] = check.to_ne_bytes();
         let [src0, src1, src2, src3] = new;
@@ -498,16 +505,17 @@ impl Family for V4 {
         new_source: [u8; 4],
         transport: [u32; 5],
     ) -> Result<(), i64> {
-        let check = Self::change(ip.src_addr, new_source).update(u16::from_ne_bytes(ip.check));
-        let ttl_protocol_check = super::quarters(u16::from_ne_bytes([ip.ttl, ip.proto]), check);
-        let [ports, a, b, c, d] = transport;
+        let check =
+            Self::checksum_delta(ip.src_addr, new_source).update(u16::from_ne_bytes(ip.check));
+        let ttl_protocol_check = super::join_u16(u16::from_ne_bytes([ip.ttl, ip.proto]), check);
+        let [ports, word1, word2, word3, word4] = transport;
 
-        // The store covers everything from the TTL to the end of the transport header. `halves` joins two 32-bit words.
+        // The store covers everything from the TTL to the end of the transport header.
         let words = [
-            super::halves(ttl_protocol_check, u32::from_ne_bytes(new_source)),
-            super::halves(u32::from_ne_bytes(ip.dst_addr), ports),
-            super::halves(a, b),
-            super::halves(c, d),
+            super::join_u32(ttl_protocol_check, u32::from_ne_bytes(new_source)),
+            super::join_u32(u32::from_ne_bytes(ip.dst_addr), ports),
+            super::join_u32(word1, word2),
+            super::join_u32(word3, word4),
         ];
         ctx.store(size_of::<EthHdr>() + offset_of!(Ipv4Hdr, ttl), &words, 0)
     }

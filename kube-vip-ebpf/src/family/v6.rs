@@ -39,7 +39,7 @@ pub struct Halves {
 impl Halves {
     #[inline(always)]
     pub fn of(bytes: &[u8; 16]) -> Self {
-        let [high, low] = frame::numbers(bytes);
+        let [high, low] = frame::address_words(bytes);
         Self { high, low }
     }
 
@@ -60,7 +60,7 @@ impl Family for V6 {
     type Header = Ipv6Hdr;
     type Bytes = Halves;
     type Tuple = Tuple6;
-    type Endpoint = Endpoint6;
+    type FlowRecord = Endpoint6;
     type Nat = Nat6;
 
     const ICMP: u8 = protocol::ICMPV6;
@@ -99,13 +99,13 @@ impl Family for V6 {
 
     #[inline(always)]
     fn set_destination(ctx: impl Hook, ip: &mut Ipv6Hdr, destination: Halves) {
-        ctx.update_packet_sum(Self::change(Self::destination(ip), destination));
+        ctx.update_packet_sum(Self::checksum_delta(Self::destination(ip), destination));
         ip.dst_addr = destination.octets();
     }
 
     #[inline(always)]
     fn set_source(ctx: impl Hook, ip: &mut Ipv6Hdr, source: Halves) {
-        ctx.update_packet_sum(Self::change(Self::source(ip), source));
+        ctx.update_packet_sum(Self::checksum_delta(Self::source(ip), source));
         ip.src_addr = source.octets();
     }
 
@@ -158,7 +158,7 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn length(ip: &Ipv6Hdr) -> u32 {
+    fn total_length(ip: &Ipv6Hdr) -> u32 {
         u32::from(u16::from_be_bytes(ip.payload_len)) + size_of::<Ipv6Hdr>() as u32
     }
 
@@ -169,17 +169,17 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn plain<const W: bool>(ip: &Ipv6Hdr, _: &mut Cursor<'_, W>) -> Option<u8> {
+    fn protocol_after_options<const W: bool>(ip: &Ipv6Hdr, _: &mut Cursor<'_, W>) -> Option<u8> {
         Some(ip.next_hdr)
     }
 
     #[inline(always)]
-    fn bare(ip: &Ipv6Hdr) -> Option<u8> {
+    fn protocol_if_no_options(ip: &Ipv6Hdr) -> Option<u8> {
         Some(ip.next_hdr)
     }
 
     #[inline(always)]
-    fn payload<const W: bool>(
+    fn skip_to_payload<const W: bool>(
         frame: impl Frame,
         ip: &Ipv6Hdr,
         cursor: &mut Cursor<'_, W>,
@@ -193,7 +193,7 @@ impl Family for V6 {
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
         let from = Self::source(ip);
         let to = Self::destination(ip);
-        let tuple = [from.high, from.low, to.high, to.low, super::halves(ports.wire(), 0)];
+        let tuple = [from.high, from.low, to.high, to.low, super::join_u32(ports.wire(), 0)];
         helpers::has_connected_socket(ctx, &tuple, SOCKET_TUPLE_BYTES)
     }
 
@@ -202,7 +202,7 @@ impl Family for V6 {
     #[inline(always)]
     fn has_connection(ctx: impl Hook, arriving: &Tuple6) -> bool {
         let (from, to, ports) = Self::tuple_parts(arriving);
-        let tuple = [from.high, from.low, to.high, to.low, super::halves(ports.wire(), 0)];
+        let tuple = [from.high, from.low, to.high, to.low, super::join_u32(ports.wire(), 0)];
         helpers::has_connection(ctx, &tuple, SOCKET_TUPLE_BYTES, ports.protocol)
     }
 
@@ -213,9 +213,9 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn error_change(old: Halves, new: Halves) -> Sum {
+    fn icmp_checksum_delta(old: Halves, new: Halves) -> Sum {
         // The checksum covers quoted addresses as payload, and outer addresses through the pseudo-header.
-        Self::change(old, new)
+        Self::checksum_delta(old, new)
     }
 
     #[inline(always)]
@@ -230,7 +230,7 @@ impl Family for V6 {
 
     #[inline(always)]
     fn fragment_key(from: Halves, to: Halves, id: u32, direction: u32) -> [u64; 5] {
-        [from.high, from.low, to.high, to.low, super::halves(id, direction)]
+        [from.high, from.low, to.high, to.low, super::join_u32(id, direction)]
     }
 
     #[inline(always)]
@@ -239,12 +239,12 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn bit(bytes: Halves) -> Bit {
+    fn filter_bit(bytes: Halves) -> Bit {
         Bit::of_v6(bytes.high, bytes.low)
     }
 
     #[inline(always)]
-    fn of_node(node: &Node) -> Halves {
+    fn node_address(node: &Node) -> Halves {
         Halves::of(&node.v6.octets)
     }
 
@@ -262,7 +262,7 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn change(old: Halves, new: Halves) -> Sum {
+    fn checksum_delta(old: Halves, new: Halves) -> Sum {
         let [a, b, c, d] = old.numbers();
         let [e, f, g, h] = new.numbers();
         Sum::default().remove(a).add(e).remove(b).add(f).remove(c).add(g).remove(d).add(h)
@@ -299,13 +299,13 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn endpoint(address: Halves, port: u16, backend: u32) -> Endpoint6 {
-        let third = super::halves(super::quarters(port, 0), backend);
+    fn new_record(address: Halves, port: u16, backend: u32) -> Endpoint6 {
+        let third = super::join_u32(super::join_u16(port, 0), backend);
         Endpoint6::from_words([address.high, address.low, third, 0])
     }
 
     #[inline(always)]
-    fn parts(endpoint: &Endpoint6) -> (Halves, u16, u32) {
+    fn record_parts(endpoint: &Endpoint6) -> (Halves, u16, u32) {
         (Halves::of(&endpoint.address), endpoint.port, endpoint.backend)
     }
 
@@ -320,7 +320,7 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn half() -> &'static Records<Self> {
+    fn half_open_table() -> &'static Records<Self> {
         &HALF6_REF
     }
 
@@ -330,15 +330,15 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn translation(tuple: &Tuple6) -> Option<&'static Nat6> {
-        Some(maps::inlined(&NAT6_REF, tuple)?)
+    fn nat_entry(tuple: &Tuple6) -> Option<&'static Nat6> {
+        Some(maps::get_inlined(&NAT6_REF, tuple)?)
     }
 
     /// Whether a NAT entry for `tuple` exists and is the opposite direction of `flow`: it rewrites packets to `flow`
     /// with source and destination swapped.
     #[inline(always)]
     fn nat_is_reverse(tuple: &Tuple6, flow: &Tuple6) -> bool {
-        let Some(nat) = Self::translation(tuple) else { return false };
+        let Some(nat) = Self::nat_entry(tuple) else { return false };
 
         (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
             && (Halves::of(&nat.source), Halves::of(&nat.destination))
@@ -390,7 +390,7 @@ impl Family for V6 {
     /// (interface index 0).
     #[inline(always)]
     fn nat_update(tuple: &Tuple6, tracking: NatState, link: Link) {
-        if let Some(nat) = maps::inlined(&NAT6_REF, tuple) {
+        if let Some(nat) = maps::get_inlined(&NAT6_REF, tuple) {
             nat.state = tracking.state;
             nat.seen = tracking.seen;
             if link.ifindex != 0 {
@@ -419,7 +419,7 @@ impl Family for V6 {
         new: Halves,
         is_udp: bool,
     ) -> Result<(), i64> {
-        helpers::replace_by_sum(ctx, checksum_offset, Self::change(old, new), is_udp)
+        helpers::update_l4_checksum(ctx, checksum_offset, Self::checksum_delta(old, new), is_udp)
     }
 
     /// Updates the ICMPv6 checksum at `checksum_offset` for an address that changes in the outer or the quoted header.
@@ -432,7 +432,7 @@ impl Family for V6 {
     ) -> Result<(), i64> {
         const IS_UDP: bool = false;
 
-        helpers::replace_by_sum(ctx, checksum_offset, Self::change(old, new), IS_UDP)
+        helpers::update_l4_checksum(ctx, checksum_offset, Self::checksum_delta(old, new), IS_UDP)
     }
 
     #[inline(always)]
@@ -465,18 +465,18 @@ impl Family for V6 {
         transport: [u32; 5],
     ) -> Result<(), i64> {
         let destination = Self::destination(ip);
-        let [ports, a, b, c, d] = transport;
+        let [ports, word1, word2, word3, word4] = transport;
 
-        // The store covers both addresses (32 bytes) and the transport header (20 bytes). `halves` joins two 32-bit
-        // words, so the last four bytes are padding.
+        // The store covers both addresses (32 bytes) and the transport header (20 bytes). Those 52 bytes are built in
+        // seven 64-bit words, whose last four bytes are not stored.
         let words = [
             new_source.high,
             new_source.low,
             destination.high,
             destination.low,
-            super::halves(ports, a),
-            super::halves(b, c),
-            super::halves(d, 0),
+            super::join_u32(ports, word1),
+            super::join_u32(word2, word3),
+            super::join_u32(word4, 0),
         ];
         // SAFETY: the first 52 of 56 initialised bytes.
         let bytes = unsafe { &*words.as_ptr().cast::<[u8; 52]>() };

@@ -57,7 +57,7 @@ pub trait Frame: Copy {
 
     /// The number of bytes that can be accessed directly.
     #[inline(always)]
-    fn linear(self) -> u64 {
+    fn linear_length(self) -> u64 {
         (self.end() - self.start()) as u64
     }
 }
@@ -90,17 +90,17 @@ impl ChecksumChange {
     /// with the ports. So half of the ports' delta is subtracted beforehand, and the helper doubles or cancels it.
     #[inline(always)]
     pub(crate) fn split(self, check: [u8; 2]) -> ([u8; 2], Sum) {
-        let half_of_ports = self.half_of_ports();
-        let direct_change = Self { addresses: Sum::default(), ports: half_of_ports, ..self };
+        let half_of_ports_delta = self.half_of_ports_delta();
+        let direct_change = Self { addresses: Sum::default(), ports: half_of_ports_delta, ..self };
 
         let check_to_store = direct_change.apply(check);
-        let helper_delta = self.addresses.join(half_of_ports);
+        let helper_delta = self.addresses.join(half_of_ports_delta);
         (check_to_store, helper_delta)
     }
 
     /// Returns half of the ports' checksum delta. In one's complement, a rotation to the right divides by two.
     #[inline(always)]
-    fn half_of_ports(self) -> Sum {
+    fn half_of_ports_delta(self) -> Sum {
         let sum = u32::from(!self.ports.checksum());
         Sum::default().add(sum >> 1 | (sum & 1) << 15)
     }
@@ -141,7 +141,7 @@ pub trait Hook: Frame {
     }
 
     /// The number of bytes that the frame is known to have.
-    fn received(self) -> u64;
+    fn received_length(self) -> u64;
 
     /// The number of GSO segments, at least 1.
     #[inline(always)]

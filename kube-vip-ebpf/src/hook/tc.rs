@@ -64,7 +64,7 @@ impl Hook for Tc {
     }
 
     #[inline(always)]
-    fn received(self) -> u64 {
+    fn received_length(self) -> u64 {
         field!(self.0, len).into()
     }
 
@@ -100,14 +100,15 @@ impl Hook for Tc {
 
     /// Applies `change` to the TCP or UDP checksum at `check`.
     ///
-    /// A partial (offloaded) checksum needs a helper that invalidates packet pointers. For those, the offset and the
-    /// remaining delta are saved in the skb's control block, and `commit` applies them when the program ends.
+    /// A checksum that may be partial (offloaded) needs a helper, which would invalidate packet pointers. So its offset
+    /// and delta are saved in the skb's control block, and `commit` calls the helper when the program ends.
     #[inline(always)]
     fn update_checksum(self, check: &mut [u8; 2], change: ChecksumChange) {
         // A checksum that is certainly complete is updated at once.
         if !change.may_be_partial {
             *check = change.apply(*check);
-            // The kernel may also hold a sum of the whole packet, which must follow the change.
+            // The kernel may also hold a sum of the whole packet (`skb->csum`). In it, the new checksum cancels out the
+            // new ports, so only the checksum's response to the addresses remains to be reported.
             self.update_packet_sum(Sum::default().add(change.addresses.checksum().into()));
             return;
         }
@@ -116,11 +117,13 @@ impl Hook for Tc {
         let offset = core::hint::black_box(check.as_ptr() as usize - self.start()) as u32;
         self.write_cb::<CB_CHECKSUM_OFFSET>(if change.is_udp { offset | UDP_FLAG } else { offset });
 
-        // One part of the change is stored at once, and the helper applies the rest.
+        // A partial checksum must not change with the ports, and only the helper knows whether this one is partial. So
+        // half of the ports' delta is stored at once. The helper applies the address delta, and either doubles or
+        // cancels that half.
         let (check_to_store, helper_delta) = change.split(*check);
         *check = check_to_store;
         self.add_to_cb::<CB_PSEUDO_HEADER_DELTA>(helper_delta);
-        self.update_packet_sum(change.half_of_ports());
+        self.update_packet_sum(change.half_of_ports_delta());
     }
 
     #[inline(always)]
@@ -137,7 +140,7 @@ impl Hook for Tc {
     #[inline(always)]
     unsafe fn pull(self, bytes: u32) {
         // SAFETY: the context is the program's own, and the caller holds no reference into the frame.
-        unsafe { raw::bpf_skb_pull_data(self.0, bytes.min(self.received() as u32)) };
+        unsafe { raw::bpf_skb_pull_data(self.0, bytes.min(self.received_length() as u32)) };
     }
 
     /// Prepares a packet of `packet_length` bytes to be overwritten with a reply of `reply_length` bytes. The buffer
@@ -146,7 +149,7 @@ impl Hook for Tc {
     /// Returns `None` if the buffer is shorter than `packet_length`, or cannot be resized.
     #[inline(always)]
     unsafe fn resize_for_reply(self, packet_length: u64, reply_length: u64) -> Option<()> {
-        if packet_length > self.received() {
+        if packet_length > self.received_length() {
             return None;
         }
 
@@ -263,9 +266,11 @@ impl Tc {
         self.read_cb::<CB_FLAGS>() & ETHERNET_ADDED != 0
     }
 
-    /// Applies the changes that were saved in the skb's control block, because their helpers invalidate packet
-    /// pointers. It either cuts a generated reply to its length, or updates the transport checksum and the kernel's sum
-    /// of the whole packet. Returns `None` if a helper fails.
+    /// Applies the pending changes in the skb's control block. They were deferred until now because their helpers
+    /// invalidate packet pointers.
+    ///
+    /// This either cuts a generated reply to its length, or updates the transport checksum and the kernel's sum of the
+    /// whole packet (`skb->csum`). Returns `None` if a helper fails.
     #[inline(always)]
     pub(crate) fn commit(ctx: &mut TcContext) -> Option<()> {
         let tc = Self(ctx.skb.skb);
@@ -344,14 +349,16 @@ fn finish_reply(ctx: &mut TcContext, length: u32) -> Option<()> {
     type Chunk = [u64; 4];
     const LAST_STEP_BYTES: i32 = 4;
 
-    // Move everything behind the Ethernet header, and cut off what follows the reply.
+    // No reply is longer than `REPLY_ROOM`. Shift that many bytes, starting at the IP header, and then cut off what
+    // follows the reply.
     for offset in (ETHERNET_BYTES..ETHERNET_BYTES + REPLY_ROOM).step_by(size_of::<Chunk>()) {
         let chunk: Chunk = ctx.load(offset as usize).ok()?;
         ctx.store((offset + REPLY_ROOM) as usize, &chunk, 0).ok()?;
     }
     change_tail(ctx, REPLY_ROOM + length)?;
 
-    // Remove the gap in two steps, because kernels before 6.2 check the checksum's position before they remove bytes.
+    // A negative length removes bytes. Kernels before 6.2 check the checksum's position before they remove any. So the
+    // first call removes most of the gap, and the second, for its last few bytes, makes them check again.
     ctx.adjust_room(LAST_STEP_BYTES - REPLY_ROOM as i32, BPF_ADJ_ROOM_MAC, 0).ok()?;
     ctx.adjust_room(-LAST_STEP_BYTES, BPF_ADJ_ROOM_MAC, 0).ok()
 }

@@ -23,8 +23,8 @@ impl Hook for Xdp {
     }
 
     #[inline(always)]
-    fn received(self) -> u64 {
-        self.linear()
+    fn received_length(self) -> u64 {
+        self.linear_length()
     }
 
     #[inline(always)]
@@ -43,7 +43,7 @@ impl Hook for Xdp {
         if delta != 0 && unsafe { bpf_xdp_adjust_tail(self.0, delta as i32) } != 0 {
             return None;
         }
-        (self.linear() == to).then_some(())
+        (self.linear_length() == to).then_some(())
     }
 
     #[inline(always)]

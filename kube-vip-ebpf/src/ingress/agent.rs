@@ -19,17 +19,17 @@ pub(super) enum Arrival {
     Tunnel,
 }
 
-/// Decodes the reserved TTL with which a peer marks the packets that it forwards. Returns the offset in that TTL range,
-/// which counts the forwarding attempts, or `None` if the mark is absent or untrusted.
+/// Returns how often a packet has been passed on since a peer first forwarded it, or `None` if it is not from a peer.
+/// Peers keep this attempt number in a reserved range of TTLs, the TTL mark.
 #[inline(always)]
-pub(super) fn trusted_position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
-    let position = mark::position(F::ttl(ip))?;
+pub(super) fn attempt_if_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
+    let attempt = mark::position(F::ttl(ip))?;
 
     // A mark that allows no further forwarding (`LAST`) is trusted from any sender, which prevents loops. Only a host
     // that gets the clients' own packets for this address must distrust it.
     let is_trusted = is_from_peer::<F>(ethernet, ip)
-        || (position == mark::LAST && !receives_traffic_for::<F>(F::destination(ip)));
-    is_trusted.then_some(position)
+        || (attempt == mark::LAST && !receives_traffic_for::<F>(F::destination(ip)));
+    is_trusted.then_some(attempt)
 }
 
 /// Whether a peer's data plane has sent the frame, and not a client on that peer's host.
@@ -47,7 +47,7 @@ pub(super) fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool
 
     // A client on the peer's host has the peer's MAC address too, and is recognised by the peer's IP address. A
     // decapsulated frame has a pseudo MAC address instead, and always comes from the peer's data plane.
-    F::source(ip) != F::of_node(node)
+    F::source(ip) != F::node_address(node)
         || is_same_mac(&node::tunnelled(node_index).octets, &ethernet.src_addr)
 }
 

@@ -37,11 +37,12 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         return Action::Next;
     }
 
-    // While the agent is gone, other hosts may claim our VIPs. This is asked for every ARP packet, because it also
-    // updates the agent liveness state that other paths read.
+    // While the agent is gone, other hosts may claim our VIPs. This call also updates the recorded state of the agent,
+    // so every packet makes it.
     let accepts_all_claims = abandoned::accepts_all_claims();
 
-    // Any ARP packet with a VIP as sender address claims it: a reply, an announcement (RFC 5227 §1.1) or a request.
+    // Any ARP packet with a VIP as sender address claims it: a reply, an announcement (RFC 5227 §1.1) or a request. The
+    // map also has fixed host addresses. Only those with the flag `VIRTUAL` are VIPs.
     if let Some(vip) = maps::vip(&V4::address(arp.spa)).filter(|vip| vip.flags & VIRTUAL != 0) {
         if accepts_all_claims || nd::may_claim(vip, arp.sha) {
             return Action::Next;
@@ -56,6 +57,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let Some(vip) = maps::vip(&V4::address(arp.tpa)).filter(|vip| vip.flags & VIRTUAL != 0) else {
         return Action::Next;
     };
+    // The kernel answers instead if the VIP is tied to one interface, or another program may have taken it over.
     if abandoned::defers_to_kernel(vip) {
         return Action::Next;
     }
@@ -67,6 +69,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     if is_owner && let Some(own_mac) = own_mac {
         turn_into_reply(ethernet, arp, &own_mac);
         count::reason(Reason::ArpAnswered);
+        // Our egress program blocks other programs' claims to a VIP, so mark this reply as ours.
         ctx.mark_as_own();
         return Action::Transmit;
     }

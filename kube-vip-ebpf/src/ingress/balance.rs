@@ -7,10 +7,10 @@ use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
 use super::transport::Transport;
-use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, pick};
+use super::{Action, Arrival, BackendChoice, Verdict, agent, deliver, forward, pick};
 use crate::family::{Family, Ports, protocol};
 use crate::hook::Hook;
-use crate::packet::length;
+use crate::packet::frame_length;
 use crate::{count, maps};
 
 /// Load-balances a TCP, UDP or SCTP packet: looks up its frontend (VIP and port), and hashes it to a slot of the Maglev
@@ -28,7 +28,7 @@ pub(super) fn handle<F: Family>(
 ) -> Verdict {
     let ports = transport.ports;
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
-        return Verdict::UNBALANCED;
+        return Verdict::NO_FRONTEND;
     };
 
     // A peer's health check, which has a reserved TTL, must reach the backend that it is addressed to.
@@ -36,48 +36,51 @@ pub(super) fn handle<F: Family>(
         return Verdict::done(Action::Pass);
     }
 
-    let bytes = length(ctx, F::length(ip));
+    let bytes = frame_length(ctx, F::total_length(ip));
     count::frontend(ctx, frontend.id, bytes);
 
     let slot = select_slot::<F>(&frontend, ip, &ports);
-    // A peer marks the packets that it forwards in their TTL. `position` is `None` for a client's own packet.
-    let position = match arrival {
-        Arrival::Link => agent::trusted_position::<F>(ethernet, ip),
+    // Peers count their attempts to forward a packet in a reserved range of TTLs, the TTL mark. `attempt` is `None`
+    // for a packet that comes directly from a client.
+    let attempt = match arrival {
+        Arrival::Link => agent::attempt_if_from_peer::<F>(ethernet, ip),
         Arrival::Tunnel => mark::position(F::ttl(ip)),
     };
 
-    let chosen = Chosen::new(frontend.flags, slot, position).hidden_from_verifier();
-    let is_handled_here = chosen.is_handled_here();
-    // Any TCP segment may have a NAT entry. Even a SYN must remove that of an earlier connection from the same port.
-    let may_be_translated = transport.is_tcp();
+    // Hiding the value lets the verifier walk the following code once, and not once for each path above.
+    let choice = BackendChoice::new(frontend.flags, slot, attempt).hidden_from_verifier();
+    let is_handled_here = choice.is_handled_here();
+    // For forwarding, at the end: any TCP segment may have a NAT entry. Even a SYN must remove that of an earlier
+    // connection from the same port.
+    let may_have_nat_entry = transport.is_tcp();
 
     // The flow may have a record here if its slot is or was on this host. A recorded flow continues even if the
     // frontend has no backends left.
-    if is_handled_here || chosen.slot.was_here() {
-        let is_mid_connection = transport.has_connections() && !transport.opens_connection;
-        if let Some(verdict) = deliver::established::<F>(ctx, ip, transport, bytes, chosen) {
+    if is_handled_here || choice.slot.was_here() {
+        let is_mid_connection = transport.is_connection_oriented() && !transport.opens_connection;
+        if let Some(verdict) = deliver::established::<F>(ctx, ip, transport, bytes, choice) {
             return verdict;
         }
 
         // No established flow matches, so later stages look in the other tables or start a new flow.
         if ports.protocol == protocol::UDP {
-            return Verdict::resume(chosen);
+            return Verdict::find_udp_session(choice);
         }
         if is_handled_here {
             return if is_mid_connection {
-                Verdict::no_flow_record(chosen)
+                Verdict::try_nat_flow(choice)
             } else {
-                Verdict::open(chosen)
+                Verdict::admit_flow(choice)
             };
         }
     }
 
     // If the slot has moved, a third host may have reported that it has this UDP session. The `resume` stage looks for
     // such a report.
-    if chosen.slot.has_history() && ports.protocol == protocol::UDP && maps::replicates() {
-        return Verdict::resume(chosen);
+    if choice.slot.has_history() && ports.protocol == protocol::UDP && maps::replicates_flows() {
+        return Verdict::find_udp_session(choice);
     }
-    forward::handle::<F>(ctx, ethernet, ip, chosen, may_be_translated)
+    forward::handle::<F>(ctx, ethernet, ip, choice, may_have_nat_entry)
 }
 
 /// Returns the packet's slot in the frontend's Maglev table, or the one to which session affinity has pinned its
@@ -87,7 +90,7 @@ fn select_slot<F: Family>(frontend: &Frontend, ip: &F::Header, ports: &Ports) ->
     let hash = hash::<F>(*frontend, F::source(ip), F::destination(ip), *ports);
     let mut slot = pick::slot(*frontend, hash);
     if frontend.flags & CLIENT_AFFINITY != 0 {
-        slot = maps::affinity(F::address(F::source(ip)), frontend.id, slot);
+        slot = maps::pinned_slot_or(F::address(F::source(ip)), frontend.id, slot);
     }
     slot
 }

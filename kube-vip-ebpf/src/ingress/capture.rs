@@ -60,6 +60,8 @@ fn draft() -> Option<&'static mut CapturedPacket> {
 /// Copies the start of the frame into this CPU's draft of a capture record, and notes which event counters the frame
 /// has incremented. `moment` says whether the frame has just [`ARRIVED`] or has been [`REWRITTEN`]. Switches capturing
 /// off once its deadline has passed.
+///
+/// The result only serves `?`: it is also `None` if the frame is shorter than `SNAP_LENGTH` and was copied in full.
 #[inline(always)]
 fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
     // Comparing the lowest bit of each counter before and after shows which counters the packet has incremented.
@@ -68,9 +70,11 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
 
     let frame = if moment == ARRIVED {
         draft.time = boot_time();
+        // `reasons` keeps these bits until the second call compares them.
         draft.reasons = parities;
         if draft.time > deadline() {
-            // SAFETY: as in `deadline`. A renewal that this overwrites is repeated.
+            // SAFETY: one word, written as a whole. This may overwrite a new deadline from user space, but a running
+            // capture extends its deadline again and again.
             unsafe { (&raw mut CAPTURE.until).write_volatile(0) };
         }
         &mut draft.frames[ARRIVED as usize]
@@ -80,7 +84,7 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
         &mut draft.frames[REWRITTEN as usize]
     };
 
-    frame.length = packet.context().received() as u32;
+    frame.length = packet.context().received_length() as u32;
     frame.captured = 0;
 
     let mut cursor = Cursor::new(packet);

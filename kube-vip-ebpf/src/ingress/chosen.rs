@@ -8,62 +8,64 @@ use super::{Action, Refusal, Verdict};
 
 /// The packet's slot and where the packet came from.
 #[derive(Clone, Copy)]
-pub struct Chosen {
+pub struct BackendChoice {
     pub slot: Slot,
-    /// The position in a trusted TTL mark; `None` if the packet comes directly from a client.
-    pub position: Option<u8>,
+    /// The number of the forwarding attempt (the position in a trusted TTL mark); `None` if the packet comes directly
+    /// from a client.
+    pub attempt: Option<u8>,
     /// The frontend is on a host address, so packets pass to the kernel instead of being rejected.
     pub is_host_address: bool,
     /// The frontend has source ranges.
     pub has_source_ranges: bool,
 }
 
-const POSITION_SHIFT: u32 = 32;
-const POSITION_MASK: u64 = 0xf;
+const ATTEMPT_SHIFT: u32 = 32;
+const ATTEMPT_MASK: u64 = 0xf;
 const HOST_ADDRESS: u64 = 1 << 36;
-const RESTRICTED: u64 = 1 << 37;
+const HAS_SOURCE_RANGES: u64 = 1 << 37;
 
-impl Chosen {
-    /// Bundles the result of backend selection for later stages. `flags` are the frontend's, and `position` is the
-    /// attempt number in a peer's TTL mark, or `None` for a packet that comes directly from a client.
+impl BackendChoice {
+    /// Bundles the result of backend selection for later stages. `flags` are the frontend's, and `attempt` is the
+    /// number in a peer's TTL mark, or `None` for a packet that comes directly from a client.
     #[inline(always)]
-    pub(super) const fn new(flags: u32, slot: Slot, position: Option<u8>) -> Self {
+    pub(super) const fn new(flags: u32, slot: Slot, attempt: Option<u8>) -> Self {
         Self {
             slot,
-            position,
+            attempt,
             is_host_address: flags & frontend::HOST_ADDRESS != 0,
             has_source_ranges: flags & frontend::RESTRICTED != 0,
         }
     }
 
-    /// Packs the selection into one word, so that it can be passed between eBPF global functions: the slot (bits 0–31),
-    /// the position plus one, or 0 for none (bits 32–35), and the flags.
+    /// Packs the choice into one word, so that it can be passed between eBPF global functions: the slot (bits 0–31),
+    /// the attempt number plus one, or 0 for none (bits 32–35), and the flags.
     #[inline(always)]
     pub const fn pack(self) -> u64 {
-        let position = match self.position {
-            Some(position) => position as u64 + 1,
+        let attempt = match self.attempt {
+            Some(attempt) => attempt as u64 + 1,
             None => 0,
         };
         let host_address = if self.is_host_address { HOST_ADDRESS } else { 0 };
-        let restricted = if self.has_source_ranges { RESTRICTED } else { 0 };
+        let source_ranges = if self.has_source_ranges { HAS_SOURCE_RANGES } else { 0 };
 
-        self.slot.to_bits() as u64 | position << POSITION_SHIFT | host_address | restricted
+        self.slot.to_bits() as u64 | attempt << ATTEMPT_SHIFT | host_address | source_ranges
     }
 
-    /// Restores the selection from the word that [`Self::pack`] has built.
+    /// Restores the choice from the word that [`Self::pack`] has built.
     #[inline(always)]
     pub const fn unpack(word: u64) -> Self {
-        let position = match (word >> POSITION_SHIFT & POSITION_MASK) as u8 {
+        // The number of the forwarding attempt is stored plus one, so that 0 can mean that no peer has sent the packet.
+        let attempt = match (word >> ATTEMPT_SHIFT & ATTEMPT_MASK) as u8 {
             0 => None,
-            position => Some(position - 1),
+            attempt => Some(attempt - 1),
         };
 
         let slot = Slot::from_bits(word as u32);
         Self {
             slot,
-            position,
+            attempt,
             is_host_address: word & HOST_ADDRESS != 0,
-            has_source_ranges: word & RESTRICTED != 0,
+            has_source_ranges: word & HAS_SOURCE_RANGES != 0,
         }
     }
 
@@ -77,7 +79,7 @@ impl Chosen {
     /// Whether a peer has forwarded the packet to this host.
     #[inline(always)]
     pub const fn is_from_peer(self) -> bool {
-        self.position.is_some()
+        self.attempt.is_some()
     }
 
     /// Whether this host handles a new connection: the slot is local or empty, or a peer has forwarded the packet. A
@@ -97,7 +99,7 @@ impl Chosen {
     /// Whether this is a second-chance packet: another host failed to find its connection.
     #[inline(always)]
     pub(super) const fn is_second_chance(self) -> bool {
-        matches!(self.position, Some(1..))
+        matches!(self.attempt, Some(1..))
     }
 
     /// Returns the verdict that rejects the packet. A client's packet to one of the host's own addresses passes to the

@@ -36,8 +36,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, argument: u64) -> u64 {
 const NO_PROTOCOL: u32 = 1 << 8;
 
 /// Checks an IP packet against the bitmaps of hashed addresses and ports that kube-vip handles, and returns the verdict
-/// that names its next stage. An unrelated packet passes unchanged, and so does a new flow that shows that another
-/// program has replaced kube-vip.
+/// that names its next stage. An unrelated packet passes unchanged. So does a new flow if the agent is gone and another
+/// program has taken over the VIP.
 #[inline(always)]
 fn handle<F: Family>(
     arrival: Arrival,
@@ -51,15 +51,16 @@ fn handle<F: Family>(
         return NOT_OURS;
     };
 
-    let address_bit = F::bit(F::destination(ip));
+    let address_bit = F::filter_bit(F::destination(ip));
     // `NO_PROTOCOL` replaces `None`, because kernels before 6.3 reject reading the uninitialised payload of an
     // `Option`.
-    let protocol_number = F::plain(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
-    let protocol = protocol_number as u8;
+    let protocol_or_none =
+        F::protocol_after_options(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
+    let protocol = protocol_or_none as u8;
     let offset = TransportOffset::of::<F>(protocol, &cursor, ctx);
 
     // Plain TCP and UDP are filtered by address and port, and all other packets by address alone.
-    if protocol_number < NO_PROTOCOL
+    if protocol_or_none < NO_PROTOCOL
         && matches!(protocol, protocol::TCP | protocol::UDP)
         && let Some(transport) = transport::parse(&mut cursor, protocol)
         && let Some(filter) = FILTER.get(TRANSPORT)
@@ -72,21 +73,23 @@ fn handle<F: Family>(
         if arrival == Arrival::Link && yield_if_replaced::<F>(ctx, ethernet, ip, &transport) {
             return NOT_OURS;
         }
-        return Verdict::located(offset);
+        return Verdict::select_backend(offset);
     }
 
     if !FILTER.get(ADDRESSES).is_some_and(|filter| address_bit.is_set(filter)) {
         return NOT_OURS;
     }
-    if protocol_number == F::ENCAPSULATED.into() {
+    if protocol_or_none == F::ENCAPSULATED.into() {
         Verdict::DECAPSULATE
     } else {
-        Verdict::SLOW_PATH
+        Verdict::PARSE_UNUSUAL
     }
 }
 
-/// Stops all balancing and returns true if this packet shows that another program has taken over a VIP. That is so if a
-/// client's new flow still arrives although the agent is gone, and routers no longer have its routes.
+/// Stops all balancing and returns true if another program has taken over a routed VIP.
+///
+/// When the agent is gone, routers drop its routes. If a client's new flow still arrives after that, another program on
+/// this host must be announcing the VIP.
 #[inline(always)]
 fn yield_if_replaced<F: Family>(
     ctx: impl Hook,
@@ -94,15 +97,18 @@ fn yield_if_replaced<F: Family>(
     ip: &F::Header,
     transport: &Transport<'_>,
 ) -> bool {
-    if !transport.may_begin_flow() || !abandoned::watches_routes(transport.opens_connection) {
+    // Only the first packet of a flow is checked, and only if VIPs are announced by routes.
+    if !transport.may_begin_flow() || !abandoned::must_check_routes(transport.opens_connection) {
         return false;
     }
-    // Packets that a peer has forwarded, or a switch has flooded, say nothing about routes.
+    // Packets that a peer has forwarded (they have a reserved TTL), or that a switch has flooded, say nothing about
+    // routes.
     if mark::position(F::ttl(ip)).is_some() || is_for_other_host(ctx, ethernet) {
         return false;
     }
 
-    // A host address is reachable without those routes. `yield_routes` checks the agent, and stops the balancing.
+    // A host address is reachable without those routes. For a VIP, `yield_routes` stops the balancing and returns 1 if
+    // the agent and its routes are gone.
     let frontend = maps::frontend(F::frontend_key(F::destination(ip), transport.ports));
     frontend.is_some_and(|frontend| frontend.flags & HOST_ADDRESS == 0)
         && abandoned::yield_routes() != 0

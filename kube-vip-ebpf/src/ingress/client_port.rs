@@ -5,7 +5,7 @@ use kube_vip_common::flow::{has_ended, is_forgotten};
 use kube_vip_common::stats::Reason;
 
 use super::deliver::has_udp_timed_out;
-use super::{Action, Chosen, Verdict, transport};
+use super::{Action, BackendChoice, Verdict, transport};
 use crate::family::{Family, Ports, Record as _, protocol};
 use crate::hook::Hook;
 use crate::maps::Entries as _;
@@ -26,23 +26,23 @@ const GOLDEN_RATIO: u32 = 0x9e37_79b1;
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let verdict = handle::<F>(packet, Chosen::unpack(word), Verdict::round(word));
+    let verdict = handle::<F>(packet, BackendChoice::unpack(word), Verdict::round(word));
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Runs one `round` of the search for a client port that no other flow uses towards the chosen backend. It tries the
-/// client's own port first, and then substitutes.
+/// Runs one `round` of the search for a client port that no other flow uses towards the chosen backend. The first round
+/// tries the client's own port, and later ones try other ports.
 ///
 /// The verdict starts the flow with that port, or asks for the next round. `None` drops the packet: parsing failed or
 /// no port is free.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
-    chosen: Chosen,
+    choice: BackendChoice,
     round: u8,
 ) -> Option<Verdict> {
     let (_, ip, transport::Transport { ports, .. }) = transport::headers::<F>(packet)?;
-    let backend = BACKENDS.get(chosen.slot.backend())?;
+    let backend = BACKENDS.get(choice.slot.backend())?;
 
     let attempt = u32::from(round) % PORT_ATTEMPTS;
     let seed = port_seed::<F>(ip, ports);
@@ -55,17 +55,18 @@ fn handle<F: Family>(
         let reply_ports = Ports { source: backend.port, destination: port, ..ports };
         let reply = F::tuple(F::bytes(&backend.address), F::source(ip), reply_ports);
 
-        // The rounds go through the same ports twice. The second pass also takes them from half-open flows and those in
-        // TIME-WAIT.
+        // The rounds try each port twice. In the second pass, half-open flows and flows in TIME-WAIT must give up their
+        // port.
         let is_second_pass = u32::from(round) >= PORT_ATTEMPTS;
-        if reclaim::<F>(&reply, is_second_pass) {
-            return Some(Verdict::create_flow(chosen, port));
+        if try_free_reply_tuple::<F>(&reply, is_second_pass) {
+            return Some(Verdict::create_flow(choice, port));
         }
     }
 
     if u32::from(round) + 1 < ROUNDS {
-        return Some(Verdict::client_port(chosen, round + 1));
+        return Some(Verdict::search_client_port(choice, round + 1));
     }
+    // A lack of free ports shares its counter with a full table.
     count::reason(Reason::FlowTableFull);
     None
 }
@@ -92,28 +93,28 @@ pub(super) const fn candidate_port(seed: u32, attempt: u32) -> u16 {
 /// Tries to free the 5-tuple of a backend's replies for a new flow, and returns whether it is free. A direct connection
 /// to the backend always keeps it. With `force`, half-open flows and those in TIME-WAIT give it up too.
 #[inline(always)]
-pub(super) fn reclaim<F: Family>(reply: &F::Tuple, force: bool) -> bool {
-    !direct_flows::has_reply::<F>(reply) && reclaim_from_balanced::<F>(reply, force)
+pub(super) fn try_free_reply_tuple<F: Family>(reply: &F::Tuple, force: bool) -> bool {
+    !direct_flows::has_reply::<F>(reply) && try_free_from_vip_flow::<F>(reply, force)
 }
 
-/// Tries to free the 5-tuple of a backend's replies for a new flow, by removing the records of an earlier balanced flow
-/// that has finished. Returns whether the tuple is free.
+/// Tries to free the 5-tuple of a backend's replies for a new flow, by removing the reply record of an earlier flow to
+/// a VIP that has finished. Returns whether the tuple is free.
 ///
 /// With `force`, half-open flows and connections that have ended give it up before they time out.
 #[inline(never)]
-fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
+fn try_free_from_vip_flow<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     let (server, client, ports) = F::tuple_parts(reply);
     // A half-open flow may have the tuple.
-    if let Some(reply_record) = maps::in_place(F::half(), reply) {
+    if let Some(reply_record) = maps::get(F::half_open_table(), reply) {
         if !force {
             return false;
         }
         // Removal fails only if the entry is already gone.
-        let _ = F::half().remove(record::flow_tuple::<F>(client, ports, reply_record));
-        let _ = F::half().remove(reply);
+        let _ = F::half_open_table().remove(record::flow_tuple::<F>(client, ports, reply_record));
+        let _ = F::half_open_table().remove(reply);
     }
 
-    let Some(reply_record) = maps::in_place(F::replies(), reply) else {
+    let Some(reply_record) = maps::get(F::replies(), reply) else {
         return true;
     };
 
@@ -127,35 +128,39 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
         return false;
     }
 
+    // The table of replies is keyed by this tuple, so removing that one record frees it.
     let _ = F::replies().remove(reply);
     true
 }
 
 /// Whether the flow with these two records is still alive, and still goes to the backend at `server` that sends replies
-/// with `reply_ports`. A closed connection is alive through TIME-WAIT, or with `force` only for its short linger time.
+/// with `reply_ports`. A closed connection counts as alive until its TIME-WAIT ends, or with `ignores_time_wait` only
+/// for a few seconds.
 #[inline(always)]
 fn is_using_tuple<F: Family>(
-    flow_record: &F::Endpoint,
-    reply_record: &F::Endpoint,
+    flow_record: &F::FlowRecord,
+    reply_record: &F::FlowRecord,
     server: &F::Bytes,
     reply_ports: &Ports,
     now: u32,
-    force: bool,
+    ignores_time_wait: bool,
 ) -> bool {
-    let (backend_address, backend_port, _) = F::parts(flow_record);
+    let (backend_address, backend_port, _) = F::record_parts(flow_record);
     if backend_address != *server || backend_port != reply_ports.source {
         // The client's tuple has been reused by a flow to another backend.
         return false;
     }
 
-    let flags = flow_record.marks();
-    let last_seen = flow_record.seen();
+    let flags = flow_record.flags();
+    let last_seen = flow_record.timestamp();
     if reply_ports.protocol == protocol::UDP {
         // A UDP flow is alive until both directions are idle.
-        !has_udp_timed_out(now, last_seen) || !has_udp_timed_out(now, reply_record.seen())
-    } else if force {
+        !has_udp_timed_out(now, last_seen) || !has_udp_timed_out(now, reply_record.timestamp())
+    } else if ignores_time_wait {
+        // The connection is open, or closed only moments ago.
         !has_ended(flags, last_seen, now)
     } else {
+        // The connection is open, or the backend may still have it in TIME-WAIT.
         !is_forgotten(flags, last_seen, now)
     }
 }

@@ -23,7 +23,7 @@ use crate::packet::Packet;
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Action> {
     // The record counts against the room that the flow tables have left.
-    if !budget::spend(F::FLOW_GROUP) {
+    if !budget::reserve_entry(F::FLOW_GROUP) {
         return None;
     }
 
@@ -31,13 +31,13 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let mut cursor = Cursor::new(&mut packet);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    let Payload::Protocol(protocol::TCP) = F::payload(ctx, ip, &mut cursor) else {
+    let Payload::Protocol(protocol::TCP) = F::skip_to_payload(ctx, ip, &mut cursor) else {
         return None;
     };
     let mut transport = transport::parse(&mut cursor, protocol::TCP)?;
 
     let closed_port = SETTINGS.get(0)?.closed_port;
-    let host_address = F::of_node(NODES.get(THIS_NODE.into())?);
+    let host_address = F::node_address(NODES.get(THIS_NODE.into())?);
     if closed_port == 0 || !F::is_answerable(host_address) {
         return None;
     }
@@ -49,10 +49,10 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
         Ports { source: closed_port, destination: ports.source, protocol: ports.protocol };
     let reply = F::tuple(host_address, client, reply_ports);
     // The client's address may be spoofed, so the record goes into the half-open table, where it evicts no connection.
-    let reply_record = F::endpoint(vip, ports.destination, NO_BACKEND);
-    F::half().insert(&reply, reply_record, OVERWRITE).ok()?;
+    let reply_record = F::new_record(vip, ports.destination, NO_BACKEND);
+    F::half_open_table().insert(&reply, reply_record, OVERWRITE).ok()?;
 
-    transport.set_destination(ctx, closed_port, F::change(vip, host_address));
+    transport.set_destination(ctx, closed_port, F::checksum_delta(vip, host_address));
     F::set_destination(ctx, ip, host_address);
     // Behind a firewall, a rule of the agent recognises the segment by this TTL, and sends the RST instead.
     F::set_ttl(ctx, ip, REFUSED_TTL);

@@ -12,7 +12,7 @@ use network_types::eth::EthHdr;
 
 use super::{Action, Verdict, is_for_other_host};
 use crate::family::{Family, Ports};
-use crate::frame::{Cursor, Word, addresses, addresses_of, is_for};
+use crate::frame::{Cursor, Word, addresses, addresses_of, is_for_source_mac_of};
 use crate::hook::{Headroom, Hook};
 use crate::maps::NODES;
 use crate::packet::Packet;
@@ -39,13 +39,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let outer = cursor.take::<F::Header>()?;
 
     // The outer destination must be an address on which this host accepts tunnels (`OWN`). Its main address is tried
-    // first, because an array lookup costs a third of a hash map lookup.
-    if F::destination(outer) != F::of_node(NODES.get(THIS_NODE.into())?) {
+    // first, because an array lookup costs a third of a hash map lookup. At our other addresses, the packet is handled
+    // like any that matches no frontend.
+    if F::destination(outer) != F::node_address(NODES.get(THIS_NODE.into())?) {
         let Some(vip) = maps::vip(&F::address(F::destination(outer))) else {
             return NOT_OURS;
         };
         if vip.flags & OWN == 0 {
-            return Some(Verdict::UNBALANCED);
+            return Some(Verdict::NO_FRONTEND);
         }
     }
 
@@ -56,10 +57,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return NOT_OURS;
     }
 
-    // `sender` is the peer's node index. Its flag `LINKED` marks a peer on a shared link, which may not use a tunnel.
-    // An unknown sender is treated the same.
+    // `sender` is the peer's node index, plus the flag `LINKED` if that peer is on our link and so must not use a
+    // tunnel. An unknown sender gets the flag too, so that it is rejected below.
     let sender = maps::peer_at_inlined(&F::address(F::source(outer))).unwrap_or(LINKED);
-    // The first test only spares the usual frame the hash map lookup of the second.
+    // Ignore a frame for another host's MAC address. The first test is a shortcut: it recognises the usual frame
+    // without a hash map lookup.
     if !matches_reverse_path::<F>(ctx, ethernet, sender) && is_for_other_host(ctx, ethernet) {
         return NOT_OURS;
     }
@@ -88,7 +90,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 #[inline(always)]
 fn looks_forwarded<F: Family>(outer: &F::Header, inner: &F::Header, cursor: &Cursor<'_>) -> bool {
     // The frontend lookup comes first only because it tries an array before a hash map.
-    F::bare(outer) == Some(F::ENCAPSULATED)
+    F::protocol_if_no_options(outer) == Some(F::ENCAPSULATED)
         && mark::position(F::ttl(inner)).is_some()
         && (is_for_frontend::<F>(inner, cursor)
             || maps::vip(&F::address(F::destination(inner))).is_some())
@@ -99,7 +101,7 @@ fn looks_forwarded<F: Family>(outer: &F::Header, inner: &F::Header, cursor: &Cur
 #[inline(always)]
 fn reject_sender<F: Family>(ctx: impl Hook, ethernet: &EthHdr, outer: &F::Header) -> Verdict {
     if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
-        return Verdict::UNBALANCED;
+        return Verdict::NO_FRONTEND;
     }
 
     count::reason(Reason::TunnelRefused);
@@ -110,7 +112,7 @@ fn reject_sender<F: Family>(ctx: impl Hook, ethernet: &EthHdr, outer: &F::Header
 /// Whether a packet without options, whose ports are at the cursor, is for a frontend.
 #[inline(always)]
 fn is_for_frontend<F: Family>(ip: &F::Header, cursor: &Cursor<'_>) -> bool {
-    let Some(protocol) = F::bare(ip) else { return false };
+    let Some(protocol) = F::protocol_if_no_options(ip) else { return false };
     let Some([_, _, high, low]) = cursor.peek::<Word>() else { return false };
 
     let ports = Ports { source: 0, destination: u16::from_be_bytes([high, low]), protocol };
@@ -122,5 +124,5 @@ fn is_for_frontend<F: Family>(ip: &F::Header, cursor: &Cursor<'_>) -> bool {
 fn matches_reverse_path<F: Family>(ctx: impl Hook, ethernet: &EthHdr, node: u32) -> bool {
     let Some(node) = NODES.get(node) else { return false };
     let hop = F::hop(node);
-    hop.ifindex == ctx.ifindex() && is_for(addresses(ethernet), addresses_of(hop))
+    hop.ifindex == ctx.ifindex() && is_for_source_mac_of(addresses(ethernet), addresses_of(hop))
 }

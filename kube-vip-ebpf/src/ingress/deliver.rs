@@ -7,7 +7,7 @@ use kube_vip_common::mark;
 use kube_vip_common::stats::Reason;
 
 use super::transport::Transport;
-use super::{Action, Chosen, Verdict};
+use super::{Action, BackendChoice, Verdict};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, SETTINGS};
@@ -24,29 +24,31 @@ pub(super) fn established<F: Family>(
     ip: &mut F::Header,
     transport: Transport<'_>,
     length: u64,
-    chosen: Chosen,
+    choice: BackendChoice,
 ) -> Option<Verdict> {
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
 
     // Ports are reused, so a SYN always goes through flow creation, here or on another host.
     if transport.opens_connection {
-        remove_earlier_record::<F>(&flow, &chosen);
+        remove_earlier_record::<F>(&flow, &choice);
         return None;
     }
 
-    let endpoint = maps::in_place(F::flows(), &flow)?;
+    let flow_record = maps::get(F::flows(), &flow)?;
     if transport.is_udp() {
         // UDP flows end only by timeout or backend removal.
-        if !refresh_if_alive::<F>(&flow, endpoint) {
+        if !refresh_if_alive::<F>(&flow, flow_record) {
             return None;
         }
     } else {
         let tcp_flags = transport.tcp_flags;
-        let record_flags = endpoint.marks();
+        let record_flags = flow_record.flags();
         // Only a closing segment, or a record with a closing or idle state, needs an update.
         if tcp_flags.fin || tcp_flags.rst || record_flags & STATE != 0 {
-            // The connection has ended here, so the segment may belong to a newer one on another host.
-            if chosen.may_be_elsewhere() && has_ended(record_flags, endpoint.seen(), maps::clock())
+            // If the connection has ended on this host and its Maglev slot has moved, the segment may belong to a newer
+            // connection on another host. The same holds if a peer has sent it here in search of one.
+            if choice.may_be_elsewhere()
+                && has_ended(record_flags, flow_record.timestamp(), maps::clock())
             {
                 return None;
             }
@@ -54,54 +56,57 @@ pub(super) fn established<F: Family>(
         }
     }
 
-    Some(to_backend::<F>(ctx, ip, transport, endpoint, length, chosen))
+    Some(to_backend::<F>(ctx, ip, transport, flow_record, length, choice))
 }
 
 /// For a SYN, removes the record of an earlier connection with the same 5-tuple, if the new connection's later segments
 /// must not match that record.
 #[inline(always)]
-fn remove_earlier_record<F: Family>(flow: &F::Tuple, chosen: &Chosen) {
-    if !chosen.is_handled_here() {
+fn remove_earlier_record<F: Family>(flow: &F::Tuple, choice: &BackendChoice) {
+    if !choice.is_handled_here() {
         // The new connection goes to another host. The earlier one may have died without a FIN or RST, so even an open
         // record must go.
         record::remove_flow::<F>(flow);
-    } else if chosen.may_be_elsewhere() {
+    } else if choice.may_be_elsewhere() {
         record::remove_if_closed::<F>(flow);
     }
 }
 
-/// Readdresses a packet to the local backend in `endpoint`, counts it, and passes it to the kernel.
+/// Readdresses a packet to the local backend in `flow_record`, counts it, and passes it to the kernel.
 #[inline(always)]
 pub(super) fn to_backend<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
     transport: Transport<'_>,
-    endpoint: &F::Endpoint,
+    flow_record: &F::FlowRecord,
     length: u64,
-    chosen: Chosen,
+    choice: BackendChoice,
 ) -> Verdict {
-    let backend = rewrite::<F>(ctx, ip, transport, endpoint, chosen.is_from_peer());
+    let backend = rewrite::<F>(ctx, ip, transport, flow_record, choice.is_from_peer());
     count::sent(ctx, backend, length);
     Verdict::done(Action::Pass)
 }
 
-/// Readdresses the packet to the backend in `endpoint` (DNAT), and returns that backend's id. If a peer has forwarded
-/// the packet (`is_from_peer`), this also replaces the reserved TTL with which the peer marked it.
+/// Readdresses the packet to the backend in `flow_record` (DNAT), and returns that backend's id. If the client's port
+/// has collided with another flow, the source port is replaced too.
+///
+/// A peer marks the packets that it forwards with a reserved TTL. With `is_from_peer`, that becomes an ordinary TTL
+/// again.
 #[inline(always)]
 pub(super) fn rewrite<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
     mut transport: Transport<'_>,
-    endpoint: &F::Endpoint,
+    flow_record: &F::FlowRecord,
     is_from_peer: bool,
 ) -> u32 {
-    let (address, port, backend) = F::parts(endpoint);
-    let address_delta = F::change(F::destination(ip), address);
+    let (address, port, backend) = F::record_parts(flow_record);
+    let address_delta = F::checksum_delta(F::destination(ip), address);
 
     F::set_destination(ctx, ip, address);
     transport.set_destination(ctx, port, address_delta);
-    if endpoint.substitute_port() != 0 {
-        transport.set_source(ctx, endpoint.substitute_port());
+    if flow_record.new_client_port() != 0 {
+        transport.set_source(ctx, flow_record.new_client_port());
     }
 
     if is_from_peer {
@@ -114,15 +119,15 @@ pub(super) fn rewrite<F: Family>(
 /// Refreshes a UDP flow's timestamp and returns true, if its backend is still in service and its client has sent within
 /// the idle timeout. A flow that only the backend keeps alive is found later, in `ingress/resume.rs`.
 #[inline(always)]
-fn refresh_if_alive<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
-    if !is_in_service::<F>(endpoint) {
+fn refresh_if_alive<F: Family>(flow: &F::Tuple, flow_record: &F::FlowRecord) -> bool {
+    if !is_in_service::<F>(flow_record) {
         return false;
     }
 
     let now = maps::clock();
-    let is_alive = !has_udp_timed_out(now, endpoint.seen());
-    if is_alive && endpoint.seen() != now {
-        maps::change(F::flows(), flow, |flow_record| record::touch(flow_record, now));
+    let is_alive = !has_udp_timed_out(now, flow_record.timestamp());
+    if is_alive && flow_record.timestamp() != now {
+        maps::change(F::flows(), flow, |stored| record::touch(stored, now));
     }
     is_alive
 }
@@ -136,14 +141,14 @@ pub(super) fn has_udp_timed_out(now: u32, seen: u32) -> bool {
 
 /// Whether a flow's backend is still in service.
 #[inline(always)]
-pub(super) fn is_in_service<F: Family>(endpoint: &F::Endpoint) -> bool {
-    let (address, port, id) = F::parts(endpoint);
-    is_healthy_backend::<F>(id, address, port)
+pub(super) fn is_in_service<F: Family>(flow_record: &F::FlowRecord) -> bool {
+    let (address, port, id) = F::record_parts(flow_record);
+    is_healthy_backend_at::<F>(id, address, port)
 }
 
 /// Whether `id` still refers to a healthy backend with this address and port.
 #[inline(always)]
-pub(super) fn is_healthy_backend<F: Family>(id: u32, address: F::Bytes, port: u16) -> bool {
+pub(super) fn is_healthy_backend_at<F: Family>(id: u32, address: F::Bytes, port: u16) -> bool {
     BACKENDS.get(id).is_some_and(|backend| {
         backend.flags & (IN_USE | DOWN) == IN_USE
             && backend.port == port

@@ -26,17 +26,18 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 /// Handles a packet that goes directly to a local backend's own address. The backend could not tell such a connection
 /// from a balanced one with the same client port, so the newer one gets a substitute port.
 ///
-/// This applies a substitute that the connection already has, or asks for one if a new connection collides. Otherwise
-/// it remembers the connection's ports, so that balanced flows avoid them, and returns `None` to pass the packet
-/// unchanged.
+/// If the connection already has a substitute port, this applies it. If a new connection collides, the verdict asks for
+/// one. Otherwise `None` passes the packet unchanged, and its ports are normally remembered, so that balanced flows
+/// avoid them.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
     let (_, ip, mut transport) = transport::headers::<F>(packet)?;
 
-    let port = track_substituted::<F>(ip, &transport);
-    if port != 0 {
-        transport.set_source(ctx, port);
+    // This is 0 if the connection has no substitute port.
+    let substitute_port = track_substitute_port::<F>(ip, &transport);
+    if substitute_port != 0 {
+        transport.set_source(ctx, substitute_port);
         return Some(Verdict::done(Action::Pass));
     }
 
@@ -44,8 +45,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         let reply = F::tuple(F::destination(ip), F::source(ip), transport.ports.reversed());
         match take_reply_tuple::<F>(&reply) {
             ReplyTuple::Free => {}
+            // The flow tables keep a record for this tuple, so the ports are not remembered separately.
             ReplyTuple::Closing | ReplyTuple::SameFlow => return None,
-            ReplyTuple::InUse => return Some(Verdict::DIRECT_PORT),
+            ReplyTuple::InUse => return Some(Verdict::SUBSTITUTE_DIRECT_PORT),
         }
     }
 
@@ -55,7 +57,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
             F::source(ip),
             F::destination(ip),
             transport.ports,
-            event(&transport),
+            connection_event(&transport),
         );
     }
     None
@@ -63,7 +65,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
 /// Classifies a client's packet by what it does to its connection. Every UDP datagram counts as opening one.
 #[inline(always)]
-fn event(transport: &Transport<'_>) -> Event {
+fn connection_event(transport: &Transport<'_>) -> Event {
     if transport.may_begin_flow() {
         Event::Opens
     } else if transport.tcp_flags.rst {
@@ -75,18 +77,18 @@ fn event(transport: &Transport<'_>) -> Event {
     }
 }
 
-/// Updates the timestamp or TCP state of a direct connection to a backend that has been given a substitute source port,
-/// and returns that port. Returns 0 if the connection has none, or if another flow has taken it, in which case the
-/// record is removed.
+/// Returns the substitute source port of a client's direct connection to a backend, and updates the connection's
+/// timestamp or TCP state. Returns 0 if it has no such port.
 ///
 /// [`direct_port`](super::direct_port) assigns such a port after a collision with a balanced flow.
 #[inline(always)]
-fn track_substituted<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 {
+fn track_substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let Some(record) = maps::in_place_mut(F::flows(), &flow) else { return 0 };
-    if record.marks() & DIRECT == 0 {
+    let Some(record) = maps::get_mut(F::flows(), &flow) else { return 0 };
+    if record.flags() & DIRECT == 0 {
         return 0;
     }
+    // If another flow has taken the port in the meantime, the record is stale.
     if !has_reply_record::<F>(&flow, record) {
         let _ = F::flows().remove(&flow);
         return 0;
@@ -95,28 +97,29 @@ fn track_substituted<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u1
     if transport.is_udp() {
         record::touch(record, maps::clock());
     } else if transport.opens_connection {
-        *record.flags() &= !STATE;
+        // A new connection reuses the record, so clear the closing and idle state of the old one.
+        *record.flags_mut() &= !STATE;
     } else {
-        record::apply_close(
+        record::apply_segment(
             record,
             record::flag_bits(transport.tcp_flags),
             CLIENT_DONE,
             maps::clock(),
         );
     }
-    record.substitute_port()
+    record.new_client_port()
 }
 
 /// Whether the record for the backend's replies still belongs to `flow`, a direct connection whose client port is
 /// replaced by the one in `record`. Another flow may have taken that port while the connection was idle or closed.
 #[inline(never)]
-fn has_reply_record<F: Family>(flow: &F::Tuple, record: &F::Endpoint) -> bool {
+fn has_reply_record<F: Family>(flow: &F::Tuple, record: &F::FlowRecord) -> bool {
     let (client, backend, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, record);
 
-    maps::in_place(F::replies(), &reply).is_some_and(|reply_record| {
-        let (address, ..) = F::parts(reply_record);
-        address == backend && reply_record.substitute_port() == ports.source
+    maps::get(F::replies(), &reply).is_some_and(|reply_record| {
+        let (address, ..) = F::record_parts(reply_record);
+        address == backend && reply_record.new_client_port() == ports.source
     })
 }
 
@@ -131,21 +134,21 @@ enum ReplyTuple {
     SameFlow,
 }
 
-/// Tries to free the 5-tuple of a backend's replies for a new direct connection, by removing the records of a balanced
-/// flow that has finished with it. The result says whether the tuple is free, or why not.
+/// Tries to free the 5-tuple of a backend's replies for a new direct connection, by removing the records of an earlier
+/// flow to a VIP (a balanced flow) that no longer needs it. The result says whether the tuple is free, or why not.
 ///
 /// If the balanced TCP connection may still be alive, its records are only marked, and the backend's SYN-ACK removes
 /// them.
 #[inline(never)]
 fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> ReplyTuple {
     let reply_record =
-        maps::in_place(F::replies(), reply).or_else(|| maps::in_place(F::half(), reply));
+        maps::get(F::replies(), reply).or_else(|| maps::get(F::half_open_table(), reply));
     let Some(reply_record) = reply_record else { return ReplyTuple::Free };
 
     let (backend, client, ports) = F::tuple_parts(reply);
-    let (vip, vip_port, _) = F::parts(reply_record);
+    let (vip, vip_port, _) = F::record_parts(reply_record);
     // A record that rewrites nothing belongs to this very connection.
-    if vip == backend && vip_port == ports.source && reply_record.substitute_port() == 0 {
+    if vip == backend && vip_port == ports.source && reply_record.new_client_port() == 0 {
         return ReplyTuple::SameFlow;
     }
 
@@ -159,17 +162,17 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> ReplyTuple {
     // reset may be forged. A closed one cannot wait: a backend in TIME-WAIT may answer with an ACK, which the client
     // must see and reset (RFC 9293 §3.5.1).
     if ports.protocol == protocol::TCP
-        && (state == BalancedState::Reset || maps::in_place(F::half(), reply).is_some())
+        && (state == BalancedState::Reset || maps::get(F::half_open_table(), reply).is_some())
     {
         record::mark_direct::<F>(reply);
         return ReplyTuple::Closing;
     }
 
-    // Removing the reply records frees the tuple. The record of the client's direction goes too if the connection is
-    // closed, or is SCTP. That of an idle UDP flow needs no removal, and one that has moved to another backend must
-    // stay.
+    // Removing the reply records frees the tuple. The record of the client's direction is removed too for a closed
+    // connection and for SCTP. In the other cases it stays: it has timed out already, or belongs to a flow to another
+    // backend.
     let _ = F::replies().remove(reply);
-    let _ = F::half().remove(reply);
+    let _ = F::half_open_table().remove(reply);
     if state == BalancedState::Closed || ports.protocol == protocol::SCTP {
         record::forget::<F>(&balanced_flow, reply);
     }
@@ -194,16 +197,16 @@ enum BalancedState {
 fn balanced_state<F: Family>(
     flow: &F::Tuple,
     reply: &F::Tuple,
-    reply_record: &F::Endpoint,
+    reply_record: &F::FlowRecord,
 ) -> BalancedState {
     let (backend, _, ports) = F::tuple_parts(reply);
-    let mut record = maps::in_place(F::flows(), flow);
+    let mut record = maps::get(F::flows(), flow);
     if record.is_none() && ports.protocol == protocol::UDP {
-        record = maps::in_place(F::half(), flow);
+        record = maps::get(F::half_open_table(), flow);
     }
     let Some(record) = record else { return BalancedState::Absent };
 
-    let (address, port, _) = F::parts(record);
+    let (address, port, _) = F::record_parts(record);
     // The client's tuple now belongs to a flow to another backend.
     if address != backend || port != ports.source {
         return BalancedState::Absent;
@@ -212,16 +215,18 @@ fn balanced_state<F: Family>(
     let now = maps::clock();
     match ports.protocol {
         // Without the reset flag, `is_over` means that both sides have sent a FIN.
-        protocol::TCP if flow::is_over(record.marks() & !RESET) => BalancedState::Closed,
-        protocol::TCP if record.marks() & RESET != 0 => BalancedState::Reset,
+        protocol::TCP if flow::is_over(record.flags() & !RESET) => BalancedState::Closed,
+        protocol::TCP if record.flags() & RESET != 0 => BalancedState::Reset,
         protocol::TCP => BalancedState::Open,
         // A UDP flow is open until both directions have been idle for the timeout.
-        protocol::UDP if !deliver::has_udp_timed_out(now, record.seen()) => BalancedState::Open,
-        protocol::UDP if !deliver::has_udp_timed_out(now, reply_record.seen()) => {
+        protocol::UDP if !deliver::has_udp_timed_out(now, record.timestamp()) => {
             BalancedState::Open
         }
-        // An SCTP association never keeps the tuple: the direct one could get no substitute port, because the checksum
-        // covers the ports (RFC 9260 §6.8).
+        protocol::UDP if !deliver::has_udp_timed_out(now, reply_record.timestamp()) => {
+            BalancedState::Open
+        }
+        // This is a UDP flow that has timed out, or SCTP. SCTP ports cannot be rewritten (RFC 9260 §6.8), so an old
+        // association must give way to a new one that needs its tuple.
         _ => BalancedState::Absent,
     }
 }

@@ -4,7 +4,7 @@ use kube_vip_common::backend::NO_BACKEND;
 use kube_vip_common::flow::DIRECT;
 use kube_vip_common::stats::Reason;
 
-use super::client_port::{PORT_ATTEMPTS, candidate_port, port_seed, reclaim};
+use super::client_port::{PORT_ATTEMPTS, candidate_port, port_seed, try_free_reply_tuple};
 use super::{Action, OVERWRITE, Verdict, locate};
 use crate::family::{Family, Ports, Record as _};
 use crate::hook::Hook;
@@ -32,9 +32,10 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 #[inline(always)]
 fn assign_substitute_port<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     /// Half-open flows and those in TIME-WAIT keep their ports.
-    const FORCE: bool = false;
+    const WITHOUT_FORCE: bool = false;
 
-    if !budget::spend(F::FLOW_GROUP) || !budget::spend_confirmed(F::FLOW_GROUP) {
+    // The records go straight into the tables of established flows, so they count both as new and as established.
+    if !budget::reserve_entry(F::FLOW_GROUP) || !budget::reserve_established_entry(F::FLOW_GROUP) {
         return None;
     }
 
@@ -47,7 +48,7 @@ fn assign_substitute_port<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Opti
         let ports = Ports { destination: port, ..transport.ports.reversed() };
         let reply = F::tuple(F::destination(ip), F::source(ip), ports);
 
-        if reclaim::<F>(&reply, FORCE) {
+        if try_free_reply_tuple::<F>(&reply, WITHOUT_FORCE) {
             if !insert_records::<F>(&reply, transport.ports.source) {
                 return None;
             }
@@ -68,18 +69,20 @@ fn assign_substitute_port<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Opti
 #[inline(never)]
 fn insert_records<F: Family>(reply: &F::Tuple, original_port: u16) -> bool {
     let (backend, client, ports) = F::tuple_parts(reply);
-    let mut record = F::endpoint(backend, ports.source, NO_BACKEND);
-    *record.stamp() = maps::clock();
+    // The connection is not balanced, so it has no backend id.
+    let mut record = F::new_record(backend, ports.source, NO_BACKEND);
+    *record.timestamp_mut() = maps::clock();
 
-    // The reply's record restores the client's original port.
-    *record.client_port() = original_port;
+    // The reply's record restores the client's original port. It must not replace the record of another flow.
+    *record.new_client_port_mut() = original_port;
     if F::replies().insert(reply, &record, maps::NO_EXIST).is_err() {
         return false;
     }
 
-    // The flow's record differs from the reply's only in its client port and flags.
+    // The record of the client's direction has the substitute port instead, and the flag for a direct connection. It
+    // replaces any stale one.
     let flow = F::tuple(client, backend, Ports { source: original_port, ..ports.reversed() });
-    *record.client_port() = ports.destination;
-    *record.flags() = DIRECT;
+    *record.new_client_port_mut() = ports.destination;
+    *record.flags_mut() = DIRECT;
     F::flows().insert(&flow, &record, OVERWRITE).is_ok()
 }

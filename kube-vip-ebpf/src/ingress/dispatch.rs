@@ -5,10 +5,11 @@
 use kube_vip_common::stats::Reason;
 
 use super::verdict::{
-    CLASSIFY, CLIENT_PORT, CREATE_FLOW, DECAPSULATE, DIRECT, DIRECT_PORT, FIRST_FRAGMENT, GUARDED,
-    ICMP_ERROR, KIND, LATER_FRAGMENT, LOCATED, MAYBE_NAT, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT,
-    NO_FLOW_RECORD, OPEN, PROBE, PROXY, REDIRECT, REFUSE, RESUME, SLOW_PATH, TUNNEL, UNBALANCED,
-    UNESTABLISHED, UNKNOWN,
+    ADMIT_FLOW, ADMIT_NAT_FLOW, CLASSIFY, CREATE_FLOW, DECAPSULATE, DIRECT_CONNECTION,
+    FIND_UDP_SESSION, FIRST_FRAGMENT, ICMP_ERROR, LATER_FRAGMENT, NAT, NO_FRONTEND, PARSE_UNUSUAL,
+    PROBE, PROXY, RECORD_NAT_FLOW, REDIRECT, REFUSE, REPLIES_ONLY, SEARCH_CLIENT_PORT,
+    SEARCH_NAT_PORT, SELECT_BACKEND, STAGE_MASK, SUBSTITUTE_DIRECT_PORT, TRY_HALF_OPEN,
+    TRY_NAT_FLOW, TRY_NAT_THEN_PEER, TUNNEL, UNKNOWN_CONNECTION,
 };
 use super::{
     Action, NO_ARGUMENT, Verdict, classify, client_port, create_flow, decapsulate, direct,
@@ -23,7 +24,10 @@ use crate::{budget, count, helpers};
 
 /// Runs the stages from the one that the packed verdict `word` names, and returns the final action.
 #[inline(always)]
-pub(super) fn finish<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
+pub(super) fn run_to_final_action<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    word: u64,
+) -> Action {
     let word = run_stages::<F>(packet, word);
     if next_stage(word) == REDIRECT { redirect(word as u32) } else { Action::from_number(word) }
 }
@@ -49,23 +53,25 @@ fn run_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -
             }
         }
 
-        // Remove a tunnel header, find the transport header, and then select a backend.
+        // Remove any tunnel header, parse unusual packets up to their transport header, and then select a backend. The
+        // `is_final` checks are only shortcuts, because a final verdict names no stage.
         if next_stage(verdict) == DECAPSULATE {
             verdict = run_tunnel_stages::<F>(packet);
             if Verdict::is_final(verdict) {
                 return verdict;
             }
         }
-        if next_stage(verdict) == SLOW_PATH {
+        if next_stage(verdict) == PARSE_UNUSUAL {
             verdict = run_parsing_stages::<F>(packet);
         }
-        if next_stage(verdict) == LOCATED {
+        if next_stage(verdict) == SELECT_BACKEND {
             verdict = located::run::<F>(packet, arguments(verdict));
             if Verdict::is_final(verdict) {
                 return verdict;
             }
         }
 
+        // Decide whether the packet may start a new flow on this host.
         verdict = run_admission_stages::<F>(packet, verdict);
     }
 
@@ -84,27 +90,28 @@ fn run_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -
 /// of the one before names it. Returns the last packed [`Verdict`].
 #[inline(always)]
 fn run_admission_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
-    // A datagram looks for its session on this host (`resume`) and then on others (`visit`). Any new flow returns to
-    // the VIP's owner if this host has no route to the client (`unrouted::steer`).
-    if next_stage(verdict) == RESUME {
+    // Before a datagram starts a flow, look for its UDP session: first on this host, and then on others. For any
+    // protocol, `unrouted::steer` sends a new flow back to the VIP's owner if this host has no route to the client.
+    if next_stage(verdict) == FIND_UDP_SESSION {
         verdict = resume::run::<F>(packet, arguments(verdict));
-        if next_stage(verdict) == OPEN {
+        if next_stage(verdict) == ADMIT_FLOW {
             verdict = unrouted::steer::<F>(packet, verdict);
         }
-        if next_stage(verdict) == OPEN {
+        if next_stage(verdict) == ADMIT_FLOW {
+            // Ask the other hosts.
             verdict = visit::run::<F>(packet, verdict);
         }
-    } else if next_stage(verdict) == OPEN {
+    } else if next_stage(verdict) == ADMIT_FLOW {
         verdict = unrouted::steer::<F>(packet, verdict);
     }
 
-    // The owner leaves a flow that was returned to it to its service proxy, such as kube-proxy.
+    // This host is the VIP's owner, and a flow has come back that way. A service proxy such as kube-proxy gets it.
     if next_stage(verdict) == PROXY {
         verdict = unrouted::proxy::<F>(packet, arguments(verdict));
     }
 
     // Select the local backend, and check the source ranges and the rate limit.
-    if next_stage(verdict) == OPEN {
+    if next_stage(verdict) == ADMIT_FLOW {
         verdict = open::run::<F>(packet, arguments(verdict));
     }
     verdict
@@ -115,28 +122,30 @@ fn run_admission_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdi
 /// [`Verdict`].
 #[inline(always)]
 fn run_remaining_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
-    let is_slot_on_peer = next_stage(verdict) == MAYBE_NAT;
+    let is_slot_on_peer = next_stage(verdict) == TRY_NAT_THEN_PEER;
     // A connection without a flow record may use NAT too, if it began before its Maglev slot moved.
-    if next_stage(verdict) == NAT || next_stage(verdict) == NO_FLOW_RECORD || is_slot_on_peer {
+    if next_stage(verdict) == NAT || next_stage(verdict) == TRY_NAT_FLOW || is_slot_on_peer {
+        // This stage takes the whole verdict, not only its arguments, because the stage name tells it whether it may
+        // open a NAT flow.
         verdict = nat::run::<F>(packet, verdict);
         if Verdict::is_final(verdict) {
             return verdict;
         }
         // There is no NAT flow, so the packet can go to the slot's peer.
-        if is_slot_on_peer && next_stage(verdict) == UNESTABLISHED {
+        if is_slot_on_peer && next_stage(verdict) == TRY_HALF_OPEN {
             verdict = nat_miss::run::<F>(packet, arguments(verdict));
         }
     }
 
-    if next_stage(verdict) == NAT_OPEN {
+    if next_stage(verdict) == ADMIT_NAT_FLOW {
         verdict = run_new_nat_flow_stages::<F>(packet, verdict);
     }
-    if next_stage(verdict) == UNESTABLISHED {
+    if next_stage(verdict) == TRY_HALF_OPEN {
         verdict = run_unknown_connection_stages::<F>(packet, verdict);
     }
 
     // A packet without a frontend may be the reply of a NAT flow.
-    if next_stage(verdict) == UNBALANCED {
+    if next_stage(verdict) == NO_FRONTEND {
         verdict = nat_reply::run::<F>(packet, verdict);
         if Verdict::is_final(verdict) {
             return verdict;
@@ -174,26 +183,28 @@ fn run_tunnel_stages<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
     }
 
     let verdict = classify::run::<F>(packet, classify::FROM_TUNNEL);
-    // Peers never nest tunnels, and an unrelated inner packet must not pass to this host's own ports. Both are handled
-    // as packets without a frontend.
+    // Peers never nest tunnels, and an unrelated inner packet (`Action::Next`) must not pass to this host's own ports.
+    // Both are handled as packets without a frontend.
     if next_stage(verdict) == DECAPSULATE || verdict == Verdict::done(Action::Next).pack() {
-        return Verdict::UNBALANCED.pack();
+        return Verdict::NO_FRONTEND.pack();
     }
-    if next_stage(verdict) == LOCATED { verdict | located::FROM_TUNNEL } else { verdict }
+    // Tell the stage that selects the backend that the packet came out of a tunnel.
+    if next_stage(verdict) == SELECT_BACKEND { verdict | located::FROM_TUNNEL } else { verdict }
 }
 
 /// Runs the stages for fragments, extension headers, SCTP and ICMP errors. Returns a packed [`Verdict`], which names
 /// the next stage.
 #[inline(always)]
 fn run_parsing_stages<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
+    // Skip any extension headers, and find out what kind of packet this is.
     let mut verdict = slow_path::run::<F>(packet, NO_ARGUMENT);
     // A non-first fragment is treated as its first one was.
     if next_stage(verdict) == LATER_FRAGMENT {
         verdict = fragments::follow::<F>(packet, NO_ARGUMENT);
     }
 
-    // An ICMP error may be about a NAT flow. If it is not, `nat_error` repeats the verdict, and `error` tries the
-    // balanced flows.
+    // Match an ICMP error against the NAT flows first. If none matches, the verdict stays the same, and the next stage
+    // tries the flows that are balanced without NAT.
     if next_stage(verdict) == ICMP_ERROR {
         verdict = nat_error::run::<F>(packet, NO_ARGUMENT);
     }
@@ -212,7 +223,7 @@ fn run_flow_creation_stages<F: Family>(
 ) -> u64 {
     // Each new flow uses up some of the room in the flow tables. If none is left, it cannot be recorded until the agent
     // enlarges them.
-    if !budget::spend(F::FLOW_GROUP) {
+    if !budget::reserve_entry(F::FLOW_GROUP) {
         return unrecorded::run::<F>(packet, arguments(verdict));
     }
 
@@ -225,14 +236,14 @@ fn run_flow_creation_stages<F: Family>(
     }
 
     verdict = create_flow::run::<F>(packet, arguments(verdict));
-    if next_stage(verdict) != CLIENT_PORT {
+    if next_stage(verdict) != SEARCH_CLIENT_PORT {
         return verdict;
     }
 
     // The client's port collides with another flow. Search for a substitute, and then record the flow again.
     for _ in 0..client_port::ROUNDS {
         verdict = client_port::run::<F>(packet, arguments(verdict));
-        if next_stage(verdict) != CLIENT_PORT {
+        if next_stage(verdict) != SEARCH_CLIENT_PORT {
             break;
         }
     }
@@ -246,27 +257,27 @@ fn run_flow_creation_stages<F: Family>(
 /// [`Verdict`], which names the next stage and holds its arguments.
 #[inline(always)]
 fn run_new_nat_flow_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
-    // A datagram may belong to a session on another host.
+    // Before a datagram starts a flow, look for its UDP session on other hosts.
     verdict = visit::run::<F>(packet, verdict);
-    if next_stage(verdict) != NAT_OPEN {
+    if next_stage(verdict) != ADMIT_NAT_FLOW {
         return verdict;
     }
 
     verdict = nat_open::run::<F>(packet, arguments(verdict));
     // An admitted flow needs room in the NAT table.
-    if next_stage(verdict) == NAT_PORT && !budget::spend(F::NAT_GROUP) {
+    if next_stage(verdict) == SEARCH_NAT_PORT && !budget::reserve_entry(F::NAT_GROUP) {
         return drop_over_budget(verdict);
     }
 
     // Each round tries a few source ports.
     for _ in 0..nat_port::MAX_ROUNDS {
-        if next_stage(verdict) != NAT_PORT {
+        if next_stage(verdict) != SEARCH_NAT_PORT {
             break;
         }
         verdict = nat_port::run::<F>(packet, arguments(verdict));
     }
 
-    if next_stage(verdict) == NAT_BEGIN {
+    if next_stage(verdict) == RECORD_NAT_FLOW {
         verdict = nat_begin::run::<F>(packet, arguments(verdict));
     }
     verdict
@@ -287,17 +298,18 @@ fn run_unknown_connection_stages<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
     mut verdict: u64,
 ) -> u64 {
-    // The connection may be half-open.
+    // First look for the connection in the half-open table.
     verdict = stray::run::<F>(packet, arguments(verdict));
-    if next_stage(verdict) == UNKNOWN {
+    if next_stage(verdict) == UNKNOWN_CONNECTION {
         // An upgrade may not have copied its record yet.
         verdict = uncopied::run::<F>(packet, arguments(verdict));
     }
-    if next_stage(verdict) == UNKNOWN {
-        // It may have gone back to the VIP's owner, for lack of a route to the client.
+    if next_stage(verdict) == UNKNOWN_CONNECTION {
+        // It may have gone back to the VIP's owner, for lack of a route to the client. This stage takes the whole
+        // verdict, because it also serves new flows.
         verdict = unrouted::steer::<F>(packet, verdict);
     }
-    if next_stage(verdict) == UNKNOWN {
+    if next_stage(verdict) == UNKNOWN_CONNECTION {
         // It may be on a host that had its slot before.
         verdict = second_chance::run::<F>(packet, arguments(verdict));
     }
@@ -308,24 +320,27 @@ fn run_unknown_connection_stages<F: Family>(
 /// packed `verdict` of the one before names it. Returns the last packed [`Verdict`].
 #[inline(always)]
 fn run_no_frontend_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
-    if next_stage(verdict) == UNBALANCED {
+    if next_stage(verdict) == NO_FRONTEND {
         // The packet may be a reply to a connection that a Pod has opened from a VIP.
         verdict = egress_reply::run::<F>(packet, verdict);
     }
-    if next_stage(verdict) == UNBALANCED {
+    if next_stage(verdict) == NO_FRONTEND {
+        // The verdict is unchanged if it is no such reply. This stage passes or rejects the packet, or names one of the
+        // stages below.
         verdict = unbalanced::run::<F>(packet, verdict);
     }
 
-    // A packet for a local backend's own address may have the same client port as a balanced flow.
-    if next_stage(verdict) == DIRECT {
+    // A packet for a local backend's own address may have the same client port as a balanced flow. Its connection then
+    // gets a substitute port.
+    if next_stage(verdict) == DIRECT_CONNECTION {
         verdict = direct::run::<F>(packet, verdict);
-        if next_stage(verdict) == DIRECT_PORT {
+        if next_stage(verdict) == SUBSTITUTE_DIRECT_PORT {
             verdict = direct_port::run::<F>(packet, verdict);
         }
     }
 
     // At a Service address, only replies may reach the kernel.
-    if next_stage(verdict) == GUARDED {
+    if next_stage(verdict) == REPLIES_ONLY {
         verdict = guarded::run::<F>(packet, verdict);
     }
     if next_stage(verdict) == PROBE {
@@ -343,11 +358,11 @@ fn redirect(ifindex: u32) -> Action {
 /// The bits of a packed verdict that name the next stage.
 #[inline(always)]
 const fn next_stage(verdict: u64) -> u64 {
-    verdict & KIND
+    verdict & STAGE_MASK
 }
 
 /// The other bits of a packed verdict, which the next stage takes as its argument.
 #[inline(always)]
 const fn arguments(verdict: u64) -> u64 {
-    verdict & !KIND
+    verdict & !STAGE_MASK
 }

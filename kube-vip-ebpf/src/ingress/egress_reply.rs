@@ -18,7 +18,7 @@ stage!(run[egress_reply4, egress_reply6, tc_egress_reply4, tc_egress_reply6] = r
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
+    handle::<F>(packet).unwrap_or(Verdict::NO_FRONTEND).pack()
 }
 
 /// Handles a reply to a connection that a Pod has opened with a VIP as its source. Each node owns blocks of 256 source
@@ -38,7 +38,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return None;
     }
 
-    let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
+    let protocol = F::skip_to_payload(ctx, ip, &mut cursor).protocol()?;
     let block = reply_block::<F>(ctx, &mut cursor, protocol)?;
     // A packet that came out of a tunnel never enters another, even while hosts disagree about who owns a block.
     if !node::is_tunnelled(&ethernet.src_addr)
@@ -46,8 +46,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     {
         // The reply is for a node, not for a backend, so it has no slot.
         let target = Target::via(node, Slot::NONE);
-        let position = mark::entry(F::ttl(ip));
-        return Some(Verdict::tunnel(TunnelTarget { target, position }));
+        // The packet gets a reserved TTL that counts the forwarding attempts. `mark::entry` gives the initial count.
+        let attempt = mark::entry(F::ttl(ip));
+        return Some(Verdict::tunnel(TunnelTarget { target, attempt }));
     }
 
     count::reason(Reason::PassedUp);
@@ -69,7 +70,8 @@ fn reply_block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8)
     if has_ports(protocol) {
         let transport = transport::parse(cursor, protocol)?;
         let port = transport.ports.destination;
-        // A reply may be for a port in a block that a node can own, or with UDP for a system port.
+        // Source ports are normally taken from the blocks that nodes can own. UDP protocols such as NTP may keep their
+        // system port instead.
         let is_egress_port = egress::is_usable(egress::block(port))
             || (protocol == protocol::UDP && port < FIRST_USER_PORT);
         return (is_egress_port && !transport.opens_connection).then_some(egress::block(port));
@@ -89,15 +91,16 @@ fn reply_block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8)
 }
 
 /// Returns the port block of the packet that the ICMP error at the cursor quotes: the high byte of its source port or
-/// echo identifier, or `PORTLESS` for a protocol that has neither. Returns `None` if the quotation is truncated, or its
-/// port or identifier is in the block `PORTLESS`.
+/// echo identifier, or `PORTLESS` for a protocol that has neither.
+///
+/// Returns `None` if the quotation is truncated, or cannot be from a Pod.
 #[inline(always)]
 fn quoted_block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>) -> Option<u8> {
     const ICMP_HEADER_BYTES: usize = 8;
 
     cursor.skip(ICMP_HEADER_BYTES);
     let quoted = cursor.take::<F::Header>()?;
-    let protocol = F::payload(ctx, quoted, cursor).protocol()?;
+    let protocol = F::skip_to_payload(ctx, quoted, cursor).protocol()?;
 
     // The quoted packet was sent from the VIP, so the Pod's port is its source port, in the first two bytes.
     let [port_block, _, _, _, identifier_block, ..] = cursor.take::<[u8; 8]>()?;
@@ -109,6 +112,7 @@ fn quoted_block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>) -> Option<u8
     } else {
         return Some(egress::PORTLESS);
     };
+    // That block number is reserved, so no Pod's port or identifier is in it.
     (block != egress::PORTLESS).then_some(block)
 }
 

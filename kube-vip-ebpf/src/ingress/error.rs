@@ -13,13 +13,12 @@ use network_types::eth::EthHdr;
 
 use super::forward::Target;
 use super::{
-    Action, FIRST_POSITION, Verdict, agent, balance, forward, is_for_other_host, pick,
-    second_chance,
+    Action, FIRST_ATTEMPT, Verdict, agent, balance, forward, is_for_other_host, pick, second_chance,
 };
 use crate::family::{Family, Payload, Ports, Record as _, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
-use crate::packet::{Packet, length};
+use crate::packet::{Packet, frame_length};
 use crate::{count, maps, record};
 
 stage!(run[error4, error6, tc_error4, tc_error6] = raw(stage));
@@ -58,14 +57,14 @@ pub(super) fn parse<'a, F: Family>(
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    if F::payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
+    if F::skip_to_payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
         return None;
     }
 
     // A `Head` is four 16-bit fields.
     let [type_and_code, checksum, _, _] = cursor.take::<Head>()?;
     let quoted = cursor.take::<F::Header>()?;
-    let protocol = F::payload(ctx, quoted, &mut cursor).protocol()?;
+    let protocol = F::skip_to_payload(ctx, quoted, &mut cursor).protocol()?;
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
         return None;
     }
@@ -77,7 +76,8 @@ pub(super) fn parse<'a, F: Family>(
     // The error must be addressed to the quoted packet's sender. The parsed fields must also lie within the IP length,
     // because the checksum covers no bytes beyond it.
     let parsed_length = cursor.offset(ctx) - size_of::<EthHdr>();
-    if F::source(quoted) != F::destination(ip) || parsed_length as u64 > F::length(ip).into() {
+    if F::source(quoted) != F::destination(ip) || parsed_length as u64 > F::total_length(ip).into()
+    {
         return None;
     }
 
@@ -96,7 +96,7 @@ pub(super) fn parse<'a, F: Family>(
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
+    handle::<F>(packet).unwrap_or(Verdict::NO_FRONTEND).pack()
 }
 
 /// Routes an ICMP error about a backend's reply, which arrives at the VIP, to that backend. If the flow is on this
@@ -116,20 +116,22 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         protocol: icmp.protocol,
     };
     let frontend = maps::frontend(F::frontend_key(vip, ports))?;
-    let bytes = length(ctx, F::length(icmp.ip));
+    let bytes = frame_length(ctx, F::total_length(icmp.ip));
     count::frontend(ctx, frontend.id, bytes);
 
     // The error selects the same Maglev slot as the client's packets.
     let slot = pick::slot(frontend, balance::hash::<F>(frontend, client, vip, ports));
-    let is_from_peer = agent::trusted_position::<F>(icmp.ethernet, icmp.ip).is_some();
+    let is_from_peer = agent::attempt_if_from_peer::<F>(icmp.ethernet, icmp.ip).is_some();
+    // An empty slot names no host to forward the error to.
     let is_handled_here = is_from_peer || slot.node() == THIS_NODE || !slot.is_some();
 
+    // The flow may also have a record here if its slot has mapped to this host before.
     if is_handled_here || slot.was_here() {
         let flow = F::tuple(client, vip, ports);
-        if let Some(endpoint) =
+        if let Some(flow_record) =
             record::flow::<F>(&flow).or_else(|| record::half_open_flow::<F>(&flow))
         {
-            let backend_id = rewrite_for_backend::<F>(ctx, &mut icmp, &vip, &endpoint);
+            let backend_id = rewrite_for_backend::<F>(ctx, &mut icmp, &vip, &flow_record);
             if is_from_peer {
                 // Replace the reserved TTL with which the peer has marked the packet.
                 F::set_ttl(ctx, icmp.ip, mark::delivered(F::ttl(icmp.ip)));
@@ -154,19 +156,19 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     Some(forward_to_slot::<F>(ctx, icmp.ethernet, icmp.ip, slot))
 }
 
-/// Readdresses an ICMP error from `vip` to the backend in the flow record `endpoint`, and makes it quote the reply as
-/// that backend has sent it. Updates the checksums, and returns the backend's id.
+/// Rewrites an ICMP error that was sent to `vip`, so that it goes to the backend in `flow_record`, and quotes the reply
+/// as that backend has sent it. Updates the checksums, and returns the backend's id.
 #[inline(always)]
 fn rewrite_for_backend<F: Family>(
     ctx: impl Hook,
     icmp: &mut IcmpError<'_, F>,
     vip: &F::Bytes,
-    endpoint: &F::Endpoint,
+    flow_record: &F::FlowRecord,
 ) -> u32 {
-    let (backend_address, backend_port, backend_id) = F::parts(endpoint);
+    let (backend_address, backend_port, backend_id) = F::record_parts(flow_record);
     let backend_port = backend_port.to_be_bytes();
     // The backend sees a substitute for the client's port if that has collided with another flow.
-    let client_port = match endpoint.substitute_port() {
+    let client_port = match flow_record.new_client_port() {
         0 => *icmp.quoted_destination_port,
         substitute => substitute.to_be_bytes(),
     };
@@ -176,13 +178,14 @@ fn rewrite_for_backend<F: Family>(
     let quoted_checksum_delta = update_quoted_checksum(
         icmp.protocol,
         icmp.quoted_checksum,
-        F::change(*vip, backend_address).join(ports_delta),
+        F::checksum_delta(*vip, backend_address).join(ports_delta),
     );
 
     // The address changes twice: in the quoted header and in the outer header.
-    let address_delta =
-        F::error_change(*vip, backend_address).join(F::error_change(*vip, backend_address));
-    // In the kernel's sum of the whole packet, the new ICMP checksum cancels out the changes of address below.
+    let address_delta = F::icmp_checksum_delta(*vip, backend_address)
+        .join(F::icmp_checksum_delta(*vip, backend_address));
+    // The kernel may hold a sum of the whole packet (`skb->csum`). The new ICMP checksum changes that sum by the
+    // opposite of `address_delta`, which is reported here. The address setters below report their own changes.
     ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
     let total_delta = address_delta.join(ports_delta).join(quoted_checksum_delta);
     *icmp.checksum = total_delta.update(u16::from_ne_bytes(*icmp.checksum)).to_ne_bytes();
@@ -206,13 +209,14 @@ fn handle_unknown_flow<F: Family>(
     frontend: &Frontend,
     is_from_peer: bool,
 ) -> Verdict {
-    // Without the error, a connection on the reporting peer could not discover its path MTU. To prevent loops, the TTL
-    // must show that the error has been forwarded at most once, and `LAST` forbids that peer to forward it again.
-    let is_first_attempt =
-        F::ttl(ip) == mark::ttl(FIRST_POSITION) || mark::entry(F::ttl(ip)) == FIRST_POSITION;
-    if is_first_attempt
+    // A peer may have reported that it has the flow. It needs the error for path MTU discovery. To prevent loops, the
+    // TTL must be that of a peer's first forwarding attempt, or an ordinary one (for which `mark::entry` gives the
+    // first attempt). `LAST` forbids the reporting peer to forward the error again.
+    let may_be_forwarded =
+        F::ttl(ip) == mark::ttl(FIRST_ATTEMPT) || mark::entry(F::ttl(ip)) == FIRST_ATTEMPT;
+    if may_be_forwarded
         && !is_for_other_host(ctx, ethernet)
-        && let Some(report) = maps::in_place(F::strays(), flow)
+        && let Some(report) = maps::get(F::strays(), flow)
         && let Some(verdict) =
             second_chance::send_to_peer::<F>(ctx, ethernet, ip, report.node as u16, mark::LAST)
     {
@@ -255,9 +259,9 @@ pub(super) fn port_delta(old: [u8; 2], new: [u8; 2]) -> Sum {
     Sum::default().remove(u16::from_ne_bytes(old).into()).add(u16::from_ne_bytes(new).into())
 }
 
-/// Applies `change` to the checksum `field` of a quoted UDP header, unless that is 0 for none, and returns the
-/// resulting delta for the ICMP checksum. A TCP checksum is left alone: it is beyond the eight quoted bytes, and
-/// receivers ignore it.
+/// Applies the delta `change` to the checksum `field` of a quoted UDP header, and returns the resulting delta for the
+/// ICMP checksum. A UDP checksum of 0 means that there is none, and stays 0. A TCP checksum is left alone: it is beyond
+/// the eight quoted bytes, and receivers ignore it.
 #[inline(always)]
 pub(super) fn update_quoted_checksum(protocol: u8, field: &mut [u8; 2], change: Sum) -> Sum {
     let before = u16::from_ne_bytes(*field);
@@ -265,6 +269,7 @@ pub(super) fn update_quoted_checksum(protocol: u8, field: &mut [u8; 2], change: 
         return Sum::default();
     }
 
+    // `checksum::udp` turns a result of 0 into 0xffff.
     let after = checksum::udp(change.update(before));
     *field = after.to_ne_bytes();
     Sum::default().remove(before.into()).add(after.into())

@@ -18,25 +18,25 @@ use network_types::eth::EthHdr;
 use super::forward::Target;
 use super::transport::Transport;
 use super::{
-    Action, Chosen, FIRST_POSITION, TransportOffset, TunnelTarget, Verdict, agent, capture,
+    Action, BackendChoice, FIRST_ATTEMPT, TransportOffset, TunnelTarget, Verdict, agent, capture,
     deliver, forward, loops, pick, trace, visit,
 };
 use crate::family::{self, Family, Ports, Record, V4, V6, protocol};
-use crate::frame::{self, Both, Cursor, is_same_mac};
+use crate::frame::{self, Cursor, HeaderPair, is_same_mac};
 use crate::hook::Hook;
 use crate::maps::{self, FILTER};
-use crate::packet::{Packet, length};
-use crate::plain::{self, ACK, FIN, FLAGS, Headers, RST, SYN, decline, expected, is_udp, ports};
+use crate::packet::{Packet, frame_length};
+use crate::plain::{self, ACK, FIN, FLAGS, Headers, RST, SYN, decline, is_udp, or_decline, ports};
 use crate::{abandoned, count, ethertype, flow_cache, record, relay_cache};
 
 /// The ingress fast path: balances an IPv4 or IPv6 packet whose headers have fixed offsets. Returns `None` to leave the
-/// packet to the general path, as `decline` and a failed `expected!` do.
+/// packet to the general path. `decline` returns that value, and `or_decline!` works like `?`.
 #[inline(always)]
 pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
     // The IPv4 layout is the shorter one, so it also serves to read the EtherType.
-    let headers = expected!(Cursor::new(packet).take::<Headers<V4>>());
-    let Both(ethernet, _) = headers;
+    let headers = or_decline!(Cursor::new(packet).take::<Headers<V4>>());
+    let HeaderPair(ethernet, _) = headers;
     if ethernet.ether_type == ethertype::IPV4 {
         return balance::<V4>(ctx, headers);
     }
@@ -44,23 +44,25 @@ pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     if !family::has_v6() || ethernet.ether_type != ethertype::IPV6 {
         return decline();
     }
-    balance::<V6>(ctx, expected!(Cursor::new(packet).take()))
+    balance::<V6>(ctx, or_decline!(Cursor::new(packet).take()))
 }
 
 /// Balances a TCP or UDP packet on the fast path. It passes an unrelated packet, forwards one whose Maglev slot is on a
 /// peer, and delivers one of an established flow. For others, the verdict names the next processing stage.
 ///
-/// Returns `None` to leave the packet to the general path, as `decline` and a failed `expected!` do.
+/// Returns `None` to leave the packet to the general path. `decline` returns that value, and `or_decline!` works like
+/// `?`.
 #[inline(always)]
 fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdict> {
-    let Both(ethernet, Both(ip, transport)) = headers;
+    let HeaderPair(ethernet, HeaderPair(ip, transport)) = headers;
+    // Only TCP and UDP without IP options, extension headers or fragmentation qualify.
     if !plain::is_plain::<F>(ip) {
         return decline();
     }
 
     // A bitmap of hashed addresses and ports rules out most unrelated packets.
-    let filter = expected!(FILTER.get(TRANSPORT));
-    let address_bit = F::bit(F::destination(ip));
+    let filter = or_decline!(FILTER.get(TRANSPORT));
+    let address_bit = F::filter_bit(F::destination(ip));
     if !address_bit.is_set(filter)
         && !address_bit.with_port(ports::<F>(ip, transport).destination).is_set(filter)
     {
@@ -83,19 +85,19 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         return with_affinity::<F>(ip, transport);
     }
 
-    // Peers mark the packets that they forward with a reserved TTL. Of all TTLs in or near that range, only a peer's
-    // first forwarding is handled here.
-    let slot = if loops::is_near_mark(F::ttl(ip)) {
-        if !is_first_forwarding::<F>(ip) || !agent::is_from_peer::<F>(ethernet, ip) {
+    // Peers mark the packets that they forward with a reserved TTL. A TTL just below that range may be such a packet in
+    // a routing loop, which the general path detects. Only a peer's first forwarding attempt is handled here.
+    let slot = if loops::is_near_reserved_ttl(F::ttl(ip)) {
+        if !has_first_attempt_ttl::<F>(ip) || !agent::is_from_peer::<F>(ethernet, ip) {
             return decline();
         }
         // The peer has selected this host, so an established flow needs no slot.
         Slot::NONE
     } else {
         // If the agent may be gone, the general path checks each new flow, which may show that another program has
-        // taken over the VIP's route.
+        // taken over the VIP's route. The argument says whether the packet is a SYN.
         if (is_udp::<F>(ip) || transport[FLAGS] & SYN != 0)
-            && abandoned::watches_routes(!is_udp::<F>(ip))
+            && abandoned::must_check_routes(!is_udp::<F>(ip))
         {
             return decline();
         }
@@ -108,22 +110,23 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         slot
     };
 
-    // Look for an established flow: first in the cache, which has only open TCP connections, and then in the table.
+    // Look for an established flow: first in the cache, which has only open TCP connections, and then in the table. For
+    // UDP, `transport[FLAGS]` is arbitrary, which does not matter because the cache has no UDP flows.
     let flow = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
     if transport[FLAGS] & (SYN | FIN | RST) == 0
-        && let Some(endpoint) = flow_cache::connection::<F>(&flow)
+        && let Some(flow_record) = flow_cache::connection::<F>(&flow)
     {
-        let backend = rewrite::<F>(ctx, ip, transport, protocol::TCP, &endpoint);
+        let backend = rewrite::<F>(ctx, ip, transport, protocol::TCP, &flow_record);
         return Some(count_and_pass::<F>(ctx, ip, frontend, backend));
     }
     if !is_syn::<F>(ip, transport)
-        && let Some(endpoint) = maps::inlined(F::flows(), &flow)
+        && let Some(flow_record) = maps::get_inlined(F::flows(), &flow)
     {
-        return deliver::<F>(ctx, ip, transport, frontend, &flow, endpoint);
+        return deliver::<F>(ctx, ip, transport, frontend, &flow, flow_record);
     }
 
     cold_path();
-    count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
+    count::frontend(ctx, frontend.id, frame_length(ctx, F::total_length(ip)));
     Some(verdict_without_flow::<F>(ip, transport, frontend, &flow, slot))
 }
 
@@ -139,37 +142,39 @@ fn verdict_without_flow<F: Family>(
     flow: &F::Tuple,
     slot: Slot,
 ) -> Verdict {
-    let chosen = if is_first_forwarding::<F>(ip) {
-        Chosen::new(
+    // A packet with this reserved TTL comes from a peer, and not directly from a client.
+    let choice = if has_first_attempt_ttl::<F>(ip) {
+        BackendChoice::new(
             frontend.flags,
             pick::slot(*frontend, hash::<F>(frontend, ip, transport)),
-            Some(FIRST_POSITION),
+            Some(FIRST_ATTEMPT),
         )
     } else {
-        Chosen::new(frontend.flags, slot, None)
+        BackendChoice::new(frontend.flags, slot, None)
     };
 
     if !is_syn::<F>(ip, transport) {
+        // UDP has no SYN, so a datagram may also start a flow. A TCP segment may belong to a NAT or half-open flow.
         return if is_udp::<F>(ip) {
-            Verdict::resume(chosen)
+            Verdict::find_udp_session(choice)
         } else {
-            Verdict::no_flow_record(chosen)
+            Verdict::try_nat_flow(choice)
         };
     }
 
     // A local backend without source ranges, rate limit (`interval`) or missing routes needs no admission stage.
-    let is_admitted = chosen.slot.node() == THIS_NODE
-        && !chosen.has_source_ranges
+    let is_admitted = choice.slot.node() == THIS_NODE
+        && !choice.has_source_ranges
         && frontend.interval == 0
         && !maps::lacks_routes();
     let verdict = if is_admitted {
-        Verdict::create_flow(chosen, Verdict::KEEP_PORT)
+        Verdict::create_flow(choice, Verdict::KEEP_PORT)
     } else {
-        Verdict::open(chosen)
+        Verdict::admit_flow(choice)
     };
 
     // The slot has moved, so the record of an earlier, closed connection may name another backend.
-    if chosen.slot.has_history() {
+    if choice.slot.has_history() {
         record::remove_if_closed::<F>(flow);
     }
     verdict
@@ -183,10 +188,10 @@ fn with_affinity<F: Family>(ip: &F::Header, transport: &plain::Transport) -> Opt
     /// Any packet is treated like a SYN, for which the routes are watched most strictly.
     const IS_SYN: bool = true;
 
-    if loops::is_near_mark(F::ttl(ip)) || abandoned::watches_routes(IS_SYN) {
+    if loops::is_near_reserved_ttl(F::ttl(ip)) || abandoned::must_check_routes(IS_SYN) {
         return None;
     }
-    Some(Verdict::located(TransportOffset::plain(ports::<F>(ip, transport).protocol)))
+    Some(Verdict::select_backend(TransportOffset::plain(ports::<F>(ip, transport).protocol)))
 }
 
 #[inline(always)]
@@ -201,8 +206,8 @@ fn is_syn<F: Family>(ip: &F::Header, transport: &plain::Transport) -> bool {
 
 /// Whether the TTL is the one with which a peer marks a packet that it forwards for the first time.
 #[inline(always)]
-fn is_first_forwarding<F: Family>(ip: &F::Header) -> bool {
-    F::ttl(ip) == mark::ttl(FIRST_POSITION)
+fn has_first_attempt_ttl<F: Family>(ip: &F::Header) -> bool {
+    F::ttl(ip) == mark::ttl(FIRST_ATTEMPT)
 }
 
 /// Forwards a client's packet on the fast path to the peer that `slot` names. On the same link, this rewrites the MAC
@@ -219,33 +224,34 @@ fn forward<F: Family>(
     if slot.has_history() {
         cold_path();
         // The slot has moved, so the flow may still be on this host, or on one that has reported it.
-        if slot.was_here() || (is_udp::<F>(ip) && visit::may_know_better(frontend)) {
+        if slot.was_here() || (is_udp::<F>(ip) && visit::may_have_session_reports(frontend)) {
             return decline();
         }
     }
-    // Delivery must not raise a low TTL, so the general path gives such a packet a special mark.
+    // Forwarding overwrites the TTL, and the peer delivers the packet with `DELIVERED_TTL`. That must not raise a lower
+    // TTL, so the general path handles those.
     if F::ttl(ip) <= DELIVERED_TTL {
         return decline();
     }
 
-    let node = expected!(maps::node(slot));
+    let node = or_decline!(maps::node(slot));
     let hop = F::hop(node);
     // The general path handles other interfaces, flooded frames, and clients on the backend's host.
     if hop.ifindex != ctx.ifindex()
         || !is_same_mac(&ethernet.dst_addr, &hop.source_mac.octets)
-        || forward::is_client_of::<F>(ip, node)
+        || forward::is_client_on_node::<F>(ip, node)
     {
         return decline();
     }
 
     if hop.way != LINK {
         cold_path();
-        count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
+        count::frontend(ctx, frontend.id, frame_length(ctx, F::total_length(ip)));
         return match hop.way {
-            NAT => Some(Verdict::nat(Chosen::new(frontend.flags, slot, None))),
+            NAT => Some(Verdict::nat(BackendChoice::new(frontend.flags, slot, None))),
             _ => Some(Verdict::tunnel(TunnelTarget {
                 target: Target::of(slot),
-                position: FIRST_POSITION,
+                attempt: FIRST_ATTEMPT,
             })),
         };
     }
@@ -256,15 +262,15 @@ fn forward<F: Family>(
     }
 
     frame::set_addresses(ethernet, frame::addresses_of(hop));
-    F::set_ttl(ctx, ip, mark::ttl(FIRST_POSITION));
+    F::set_ttl(ctx, ip, mark::ttl(FIRST_ATTEMPT));
 
-    let bytes = length(ctx, F::length(ip));
+    let bytes = frame_length(ctx, F::total_length(ip));
     count::frontend(ctx, frontend.id, bytes);
     count::sent(ctx, slot.backend(), bytes);
     Some(Verdict::done(Action::Transmit))
 }
 
-/// Delivers a packet of the established flow whose record is `endpoint`, and tracks how a TCP connection closes. The
+/// Delivers a packet of the established flow with this `flow_record`, and tracks how a TCP connection closes. The
 /// flow cache keeps a copy of the record while that connection is open. Returns `None` (`decline`) to leave the packet
 /// to the general path.
 #[inline(always)]
@@ -274,25 +280,26 @@ fn deliver<F: Family>(
     transport: &mut plain::Transport,
     frontend: &Frontend,
     flow: &F::Tuple,
-    endpoint: &mut F::Endpoint,
+    flow_record: &mut F::FlowRecord,
 ) -> Option<Verdict> {
     let backend = if is_udp::<F>(ip) {
-        // The general path handles a backend that is out of service, and refreshes the record's timestamp once a
-        // second.
-        if maps::clock() != endpoint.seen() || !deliver::is_in_service::<F>(endpoint) {
+        // The clock counts whole seconds. So the first datagram in each second takes the general path, which refreshes
+        // the record's timestamp. That path also handles a backend that is out of service.
+        if maps::clock() != flow_record.timestamp() || !deliver::is_in_service::<F>(flow_record) {
             return decline();
         }
-        rewrite::<F>(ctx, ip, transport, protocol::UDP, endpoint)
+        // This returns the backend's id.
+        rewrite::<F>(ctx, ip, transport, protocol::UDP, flow_record)
     } else {
         // A closing segment, or a record with a closing or idle state, needs an update.
-        if transport[FLAGS] & (FIN | RST) != 0 || endpoint.marks() & STATE != 0 {
+        if transport[FLAGS] & (FIN | RST) != 0 || flow_record.flags() & STATE != 0 {
             cold_path();
-            track_close(endpoint, transport[FLAGS])?;
+            track_close(flow_record, transport[FLAGS])?;
             flow_cache::remove_connection::<F>(flow);
         } else {
-            flow_cache::add_connection::<F>(flow, endpoint);
+            flow_cache::add_connection::<F>(flow, flow_record);
         }
-        rewrite::<F>(ctx, ip, transport, protocol::TCP, endpoint)
+        rewrite::<F>(ctx, ip, transport, protocol::TCP, flow_record)
     };
     Some(count_and_pass::<F>(ctx, ip, frontend, backend))
 }
@@ -305,45 +312,48 @@ fn count_and_pass<F: Family>(
     frontend: &Frontend,
     backend: u32,
 ) -> Verdict {
-    let bytes = length(ctx, F::length(ip));
+    let bytes = frame_length(ctx, F::total_length(ip));
     count::frontend(ctx, frontend.id, bytes);
     count::sent(ctx, backend, bytes);
     Verdict::done(Action::Pass)
 }
 
-/// Applies a segment's TCP control `bits` to its flow record. `None` if the connection ended so long ago that the
-/// segment may belong to another one.
+/// Applies a segment's TCP control `bits` to its flow record. Returns `None` (`decline`) if the connection ended so
+/// long ago that the segment may belong to another one.
 #[inline(always)]
-fn track_close(endpoint: &mut impl Record, bits: u8) -> Option<()> {
+fn track_close(flow_record: &mut impl Record, bits: u8) -> Option<()> {
     let now = maps::clock();
-    if has_ended(endpoint.marks(), endpoint.seen(), now) {
+    if has_ended(flow_record.flags(), flow_record.timestamp(), now) {
         return decline();
     }
 
+    // The record is updated with another bit layout than that of the TCP header, so convert the bits.
     let flags = TcpFlags {
         syn: bits & SYN != 0,
         ack: bits & ACK != 0,
         fin: bits & FIN != 0,
         rst: bits & RST != 0,
     };
-    record::apply_close(endpoint, record::flag_bits(flags), CLIENT_DONE, now);
+    record::apply_segment(flow_record, record::flag_bits(flags), CLIENT_DONE, now);
     Some(())
 }
 
-/// Readdresses a fast-path packet to the backend in `endpoint`, and returns that backend's id.
+/// Readdresses a fast-path packet to the backend in `flow_record`, and returns that backend's id. `protocol` is the
+/// packet's own, which callers pass as a constant.
 #[inline(always)]
 fn rewrite<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
     transport: &mut plain::Transport,
     protocol: u8,
-    endpoint: &F::Endpoint,
+    flow_record: &F::FlowRecord,
 ) -> u32 {
-    // The pseudo-header's sum shows whether the transport checksum may be partial (offloaded).
-    let transport_length = F::length(ip).wrapping_sub(size_of::<F::Header>() as u32) as u16;
+    // A partial (offloaded) checksum equals the sum of the pseudo-header. `Transport::plain` compares the two.
+    let transport_length = F::total_length(ip).wrapping_sub(size_of::<F::Header>() as u32) as u16;
     let pseudo_header = F::pseudo(F::source(ip), F::destination(ip), protocol, transport_length);
 
     let ports = Ports { protocol, ..ports::<F>(ip, transport) };
     let transport = Transport::plain(ctx, pseudo_header, ports, transport);
-    deliver::rewrite::<F>(ctx, ip, transport, endpoint, is_first_forwarding::<F>(ip))
+    // The last argument says whether a peer has forwarded the packet, as its reserved TTL shows.
+    deliver::rewrite::<F>(ctx, ip, transport, flow_record, has_first_attempt_ttl::<F>(ip))
 }

@@ -7,18 +7,18 @@ use kube_vip_common::stats::Reason;
 use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
-use super::{Action, Chosen, Verdict, drop_flooded, is_for_other_host};
+use super::{Action, BackendChoice, Verdict, drop_for_other_host, is_for_other_host};
 use crate::family::Family;
 use crate::hook::Hook;
-use crate::packet::length;
+use crate::packet::frame_length;
 use crate::{count, log, maps};
 
 /// Arguments of the tunnel stage.
 #[derive(Clone, Copy)]
 pub struct TunnelTarget {
     pub target: Target,
-    /// The position for the TTL mark.
-    pub position: u8,
+    /// The attempt number for the TTL mark.
+    pub attempt: u8,
 }
 
 /// Where a packet is forwarded to: a slot's backend, and its node unless another one is named.
@@ -53,17 +53,17 @@ impl Target {
 }
 
 impl TunnelTarget {
-    /// Packs the slot (bits 0–31), the position (bits 32–39) and the node (bits 40–55).
+    /// Packs the slot (bits 0–31), the attempt number (bits 32–39) and the node (bits 40–55).
     #[inline(always)]
     pub const fn pack(self) -> u64 {
         let Target { slot, node } = self.target;
-        slot.to_bits() as u64 | (self.position as u64) << 32 | (node as u64) << 40
+        slot.to_bits() as u64 | (self.attempt as u64) << 32 | (node as u64) << 40
     }
 
     #[inline(always)]
     pub const fn unpack(word: u64) -> Self {
         let target = Target { slot: Slot::from_bits(word as u32), node: (word >> 40) as u16 };
-        Self { target, position: (word >> 32) as u8 }
+        Self { target, attempt: (word >> 32) as u8 }
     }
 }
 
@@ -77,16 +77,17 @@ pub(super) fn handle<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
-    chosen: Chosen,
+    choice: BackendChoice,
     may_be_translated: bool,
 ) -> Verdict {
-    let node = maps::node(chosen.slot);
+    let node = maps::node(choice.slot);
     let Some(node) = node.filter(|node| F::hop(node).ifindex != 0) else {
         return drop_and_log(ctx, Reason::NoNextHop, ethernet.src_addr);
     };
 
     let hop = F::hop(node);
-    // A frame from the node's MAC address normally comes from a client on that node, whatever its IP address.
+    // `hop.way` says how the node is reached: on our link, by a tunnel, or by NAT if it has no agent. A frame from the
+    // node's MAC address normally comes from a client on that node, whatever its IP address.
     let is_from_node = hop.way == LINK && hop.mac.octets == ethernet.src_addr;
     // This TTL shows instead that the node does not know the VIP yet, and has routed our own packet back. The packet is
     // dropped, and the client retries.
@@ -95,26 +96,30 @@ pub(super) fn handle<F: Family>(
     }
 
     // NAT is needed if the node has no agent, if the client runs on that node, or if the client came through a
-    // secondary interface to which the node may have no route.
-    if hop.way == NAT || is_from_node || is_client_of::<F>(ip, node) || ctx.is_from_side_device() {
-        return Verdict::nat(chosen);
+    // secondary interface (a side device) to which the node may have no route.
+    if hop.way == NAT
+        || is_from_node
+        || is_client_on_node::<F>(ip, node)
+        || ctx.is_from_side_device()
+    {
+        return Verdict::nat(choice);
     }
-    if may_be_translated && chosen.slot.was_here() {
-        return Verdict::maybe_nat(chosen);
+    if may_be_translated && choice.slot.was_here() {
+        return Verdict::try_nat_then_peer(choice);
     }
-    to_next_hop::<F>(ctx, ethernet, ip, hop, Target::of(chosen.slot))
+    to_next_hop::<F>(ctx, ethernet, ip, hop, Target::of(choice.slot))
 }
 
 /// Whether the client runs on `node`, so that a backend's reply there would bypass the egress program.
 #[inline(always)]
-pub(super) fn is_client_of<F: Family>(ip: &F::Header, node: &Node) -> bool {
+pub(super) fn is_client_on_node<F: Family>(ip: &F::Header, node: &Node) -> bool {
     is_address_of::<F>(F::source(ip), node)
 }
 
 /// Whether `client` is the node's own address, or that of one of its Pods.
 #[inline(always)]
 pub(super) fn is_address_of<F: Family>(client: F::Bytes, node: &Node) -> bool {
-    client == F::of_node(node) || F::is_pod_of(node, client)
+    client == F::node_address(node) || F::is_pod_of(node, client)
 }
 
 /// Forwards the packet to a peer through the next hop `hop`: directly on the same link, or by a verdict for the tunnel
@@ -128,43 +133,47 @@ pub(super) fn to_next_hop<F: Family>(
     target: Target,
 ) -> Verdict {
     let is_same_interface = hop.ifindex == ctx.ifindex();
-    // A switch may flood a frame to all hosts. Only the host that it is addressed to forwards it.
+    // A switch may flood a frame to all hosts. Only the host that it is addressed to forwards it. On the next hop's
+    // interface, `hop` has this host's MAC address, which saves a map lookup.
     let is_flooded = if is_same_interface {
         ethernet.dst_addr != hop.source_mac.octets && !ctx.is_for_host()
     } else {
         is_for_other_host(ctx, ethernet)
     };
     if is_flooded {
-        return Verdict::done(drop_flooded());
+        return Verdict::done(drop_for_other_host());
     }
 
+    // An expired TTL shares its counter with NAT.
     if mark::is_spent(F::ttl(ip)) {
         return drop_and_log(ctx, Reason::NatTtlExceeded, ethernet.src_addr);
     }
+    // The packet gets a reserved TTL that counts the forwarding attempts. `mark::entry` gives the initial count. A peer
+    // that is not on our link is reached by a tunnel.
     if hop.way != LINK {
-        return Verdict::tunnel(TunnelTarget { target, position: mark::entry(F::ttl(ip)) });
+        return Verdict::tunnel(TunnelTarget { target, attempt: mark::entry(F::ttl(ip)) });
     }
     if hop.mac.octets == ethernet.src_addr {
         return drop_and_log(ctx, Reason::BackToSender, ethernet.src_addr);
     }
 
-    count::sent(ctx, target.backend(), length(ctx, F::length(ip)));
+    count::sent(ctx, target.backend(), frame_length(ctx, F::total_length(ip)));
     over_link::<F>(ctx, ethernet, ip, hop, mark::entry(F::ttl(ip)))
 }
 
 /// Sends the packet to a peer on the same link: rewrites the MAC addresses for `hop`, and sets the reserved TTL that
-/// marks it as forwarded. `position` is the attempt number in that mark.
+/// marks it as forwarded. That TTL encodes `attempt`, which counts the forwarding attempts.
 #[inline(always)]
 pub(super) fn over_link<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
     hop: &Hop,
-    position: u8,
+    attempt: u8,
 ) -> Verdict {
     ethernet.dst_addr = hop.mac.octets;
     ethernet.src_addr = hop.source_mac.octets;
-    F::set_ttl(ctx, ip, mark::ttl(position));
+    F::set_ttl(ctx, ip, mark::ttl(attempt));
     transmit(ctx, hop)
 }
 

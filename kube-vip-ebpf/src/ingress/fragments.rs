@@ -10,9 +10,9 @@ use kube_vip_common::vip::{PROXIED, VIRTUAL, Vip};
 use kube_vip_common::{mark, node};
 use network_types::eth::EthHdr;
 
-use super::verdict::{KIND, TUNNEL};
+use super::verdict::{STAGE_MASK, TUNNEL};
 use super::{
-    Action, FIRST_POSITION, OVERWRITE, TunnelTarget, Verdict, is_for_other_host, unrouted, visit,
+    Action, FIRST_ATTEMPT, OVERWRITE, TunnelTarget, Verdict, is_for_other_host, unrouted, visit,
 };
 use crate::budget;
 use crate::count;
@@ -28,7 +28,7 @@ stage!(follow[follow4, follow6, tc_follow4, tc_follow6] = raw(later_fragment));
 /// Saves the fragment key before the first fragment is rewritten.
 #[inline(always)]
 pub(super) fn save_key<F: Family>(ip: &F::Header, id: u32) {
-    maps::keep_fragment(F::fragment_key(F::source(ip), F::destination(ip), id, ARRIVED));
+    maps::save_fragment_key(F::fragment_key(F::source(ip), F::destination(ip), id, ARRIVED));
 }
 
 /// Records how a packet's first fragment was handled, so that later fragments, which have no ports, can be treated the
@@ -36,14 +36,15 @@ pub(super) fn save_key<F: Family>(ip: &F::Header, id: u32) {
 #[inline(always)]
 fn first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
     if record_first_fragment::<F>(packet, verdict).is_none()
-        && let Some(key) = maps::kept_fragment()
+        && let Some(key) = maps::saved_fragment_key()
     {
-        // Remove any stale entry, so that later fragments do not follow an earlier packet with the same id.
+        // Nothing was recorded. Remove any stale entry, so that later fragments do not follow an earlier packet with
+        // the same id.
         let _ = FRAGS_REF.remove(key);
     }
 
-    // Count the entry, so that the agent enlarges the table in time.
-    budget::spend(Group::Fragments);
+    // Count every first fragment as an entry, so that the agent enlarges the table in time.
+    budget::reserve_entry(Group::Fragments);
     verdict
 }
 
@@ -55,13 +56,15 @@ fn record_first_fragment<F: Family>(
     verdict: u64,
 ) -> Option<()> {
     // The key was saved before the fragment was rewritten.
-    let key = maps::kept_fragment()?;
+    let key = maps::saved_fragment_key()?;
     let mut cursor = Cursor::new(packet);
+    // The two MAC addresses are stored as three words.
     let mac_addresses = cursor.take::<[Word; 3]>()?.map(u32::from_ne_bytes);
     let _ether_type = cursor.take::<[u8; 2]>()?;
     let ip = cursor.take::<F::Header>()?;
 
-    // Record nothing for dropped, unrelated or rejected packets: later fragments must not trigger more errors.
+    // Record nothing for dropped, unrelated (`Action::Next`) or rejected packets: later fragments must not trigger more
+    // errors.
     let unrecorded_verdicts =
         [Action::Drop, Action::Next].map(|action| Verdict::done(action).pack());
     if unrecorded_verdicts.contains(&verdict) || Verdict::is_refusal(verdict) {
@@ -76,14 +79,14 @@ fn record_first_fragment<F: Family>(
         return None;
     }
 
-    let fate = Fate {
+    let first_fragment_record = Fate {
         verdict,
         source: F::address(F::source(ip)),
         destination: F::address(F::destination(ip)),
         link: mac_addresses,
         ttl: F::ttl(ip).into(),
     };
-    FRAGS_REF.insert(key, fate, OVERWRITE).ok()
+    FRAGS_REF.insert(key, first_fragment_record, OVERWRITE).ok()
 }
 
 /// Applies the first fragment's rewrite and verdict to a later fragment.
@@ -99,14 +102,16 @@ fn later_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 
 /// loop.
 #[inline(always)]
 fn follow_first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
+    // Passes the fragment to the kernel's network stack.
     const PASS: u64 = Verdict::done(Action::Pass).pack();
+    // Lets other kube-vip instances on the interface see it first.
     const NOT_OURS: u64 = Verdict::done(Action::Next).pack();
 
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    if F::payload(ctx, ip, &mut cursor) != Payload::LaterFragment {
+    if F::skip_to_payload(ctx, ip, &mut cursor) != Payload::LaterFragment {
         return None;
     }
 
@@ -118,9 +123,11 @@ fn follow_first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Optio
     }
 
     let key = F::fragment_key(F::source(ip), F::destination(ip), cursor.fragment, ARRIVED);
-    // `fate` holds the first fragment's verdict, and its addresses and TTL after rewriting.
-    let Some(fate) = maps::fate(&FragmentKey::from_words(key)) else {
-        // Unknown fragments to a host address or the service proxy are left for the kernel to reassemble.
+    // The record holds the first fragment's verdict, and its addresses and TTL after rewriting.
+    let Some(first_fragment_record) = maps::first_fragment_record(&FragmentKey::from_words(key))
+    else {
+        // The kernel reassembles unknown fragments if the address is not a VIP (`VIRTUAL`), or if a service proxy has
+        // some of its ports (`PROXIED`).
         if vip.flags & (VIRTUAL | PROXIED) != VIRTUAL {
             return Some(NOT_OURS);
         }
@@ -128,30 +135,32 @@ fn follow_first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Optio
         return None;
     };
 
-    if could_loop_between_tunnels::<F>(ethernet, ip, &fate, vip) {
+    if could_loop_between_tunnels::<F>(ethernet, ip, &first_fragment_record, vip) {
         count::reason(Reason::BackToSender);
         return None;
     }
 
     // If the first fragment was forwarded, this one gets the same MAC addresses.
-    if fate.verdict != PASS {
+    if first_fragment_record.verdict != PASS {
         // `link` holds the destination and the source MAC address in three words.
-        let [[a, b, c, d], [e, f, g, h], [i, j, k, l]] = fate.link.map(u32::to_ne_bytes);
-        let next_mac = [a, b, c, d, e, f];
-        // The fragment may go back to its sender only if that certainly forms no loop.
+        let [[d0, d1, d2, d3], [d4, d5, s0, s1], [s2, s3, s4, s5]] =
+            first_fragment_record.link.map(u32::to_ne_bytes);
+        let next_mac = [d0, d1, d2, d3, d4, d5];
+        // The fragment may go back to its sender only if that certainly forms no loop. `mark_progress` changes nothing:
+        // it compares the forwarding attempts that the two TTLs encode.
         if next_mac == ethernet.src_addr
-            && mark_progress(F::ttl(ip).into(), fate.ttl, vip.owner) != FORWARD
+            && mark_progress(F::ttl(ip).into(), first_fragment_record.ttl, vip.owner) != CANNOT_LOOP
         {
             count::reason(Reason::BackToSender);
             return None;
         }
         ethernet.dst_addr = next_mac;
-        ethernet.src_addr = [g, h, i, j, k, l];
+        ethernet.src_addr = [s0, s1, s2, s3, s4, s5];
     }
 
-    rewrite_ip_header::<F>(ctx, ip, &fate);
+    rewrite_ip_header::<F>(ctx, ip, &first_fragment_record);
     count::reason(Reason::FragmentFollowed);
-    Some(fate.verdict)
+    Some(first_fragment_record.verdict)
 }
 
 /// Whether a fragment has come out of a peer's tunnel, and could bounce between two hosts forever if it followed the
@@ -160,22 +169,26 @@ fn follow_first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Optio
 fn could_loop_between_tunnels<F: Family>(
     ethernet: &EthHdr,
     ip: &F::Header,
-    fate: &Fate,
+    first_fragment_record: &Fate,
     vip: &Vip,
 ) -> bool {
-    if fate.verdict & KIND != TUNNEL || !node::is_tunnelled(&ethernet.src_addr) {
+    if first_fragment_record.verdict & STAGE_MASK != TUNNEL
+        || !node::is_tunnelled(&ethernet.src_addr)
+    {
         return false;
     }
 
-    let next_ttl = mark::ttl(TunnelTarget::unpack(fate.verdict).position);
-    mark_progress(F::ttl(ip).into(), next_ttl.into(), vip.owner) == BACKWARD
+    // Peers count their attempts to forward a packet in a reserved range of TTLs, the TTL mark. `mark_progress` checks
+    // whether that count would advance. It needs the owner, because some packets return to it on purpose.
+    let next_ttl = mark::ttl(TunnelTarget::unpack(first_fragment_record.verdict).attempt);
+    mark_progress(F::ttl(ip).into(), next_ttl.into(), vip.owner) == COULD_LOOP
 }
 
 /// Gives a fragment the addresses and the TTL that the first fragment of its packet had after rewriting.
 #[inline(always)]
-fn rewrite_ip_header<F: Family>(ctx: impl Hook, ip: &mut F::Header, fate: &Fate) {
-    let source = F::bytes(&fate.source);
-    let destination = F::bytes(&fate.destination);
+fn rewrite_ip_header<F: Family>(ctx: impl Hook, ip: &mut F::Header, first_fragment_record: &Fate) {
+    let source = F::bytes(&first_fragment_record.source);
+    let destination = F::bytes(&first_fragment_record.destination);
     if source != F::source(ip) {
         F::set_source(ctx, ip, source);
     }
@@ -183,42 +196,43 @@ fn rewrite_ip_header<F: Family>(ctx: impl Hook, ip: &mut F::Header, fate: &Fate)
         F::set_destination(ctx, ip, destination);
     }
 
-    let ttl = fate.ttl as u8;
+    let ttl = first_fragment_record.ttl as u8;
     if ttl != F::ttl(ip) {
         F::set_ttl(ctx, ip, ttl);
     }
 }
 
 /// Two hosts could bounce the fragment forever.
-const BACKWARD: u32 = 0;
-/// A mark is missing, or the fragment is one position short, as after a peer's kernel has routed it back.
+const COULD_LOOP: u32 = 0;
+/// A mark is missing, or the fragment is one attempt short, as after a peer's kernel has routed it back.
 const UNCERTAIN: u32 = 1;
-const FORWARD: u32 = 2;
+const CANNOT_LOOP: u32 = 2;
 
 /// Checks whether forwarding a fragment again could form a loop. Peers count forwarding attempts in a reserved TTL
-/// range, so this compares the TTL that it `arrived` with to the `next` one. `owner` is the node index of the VIP's
-/// owner.
+/// range, so this compares the counts in `arrived_ttl` and `next_ttl`. `owner` is the node index of the VIP's owner.
 ///
-/// Returns [`FORWARD`] if the fragment certainly makes progress, [`BACKWARD`] if two hosts could bounce it forever, and
-/// otherwise [`UNCERTAIN`]. As a global function, it is verified only once.
+/// Returns [`CANNOT_LOOP`] if the fragment certainly makes progress, [`COULD_LOOP`] if two hosts could bounce it
+/// forever, and otherwise [`UNCERTAIN`]. As a global function, it is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn mark_progress(arrived: u32, next: u32, owner: u32) -> u32 {
-    let Some(arrived) = mark::position(arrived as u8) else { return UNCERTAIN };
-    let Some(next) = mark::position(next as u8) else { return UNCERTAIN };
+extern "C" fn mark_progress(arrived_ttl: u32, next_ttl: u32, owner: u32) -> u32 {
+    let Some(arrived) = mark::position(arrived_ttl as u8) else { return UNCERTAIN };
+    let Some(next) = mark::position(next_ttl as u8) else { return UNCERTAIN };
 
     // Two kinds of packets go back on purpose. First, a host without a route to the client returns them to the VIP's
     // owner.
-    let returns_to_owner = (arrived, next) == (FIRST_POSITION, unrouted::RETURNED)
+    let returns_to_owner = (arrived, next) == (FIRST_ATTEMPT, unrouted::RETURNED)
         && owner != node::THIS_NODE.into()
         && maps::lacks_routes();
-    // Second, a datagram returns after it has looked for its UDP session here. Otherwise the count must advance by two
-    // to be certain, because a peer's kernel lowers the TTL by one when it routes a packet back.
+    // Second, a datagram that was sent here to look for its UDP session (a visit) returns with its count lowered by
+    // one. Otherwise the count must advance by two, because a peer's kernel lowers it by one when it routes a packet
+    // back.
     if returns_to_owner || visit::is_return(arrived, next) || next > arrived + 1 {
-        FORWARD
+        CANNOT_LOOP
     } else if next > arrived && !visit::is_visit(next) {
+        // The count advances by one. For a visit that would be too little, because its return undoes that step.
         UNCERTAIN
     } else {
-        BACKWARD
+        COULD_LOOP
     }
 }

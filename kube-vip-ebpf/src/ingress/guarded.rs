@@ -35,7 +35,7 @@ fn opens_flow<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<bool> {
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
 
-    match F::payload(ctx, ip, &mut cursor).protocol()? {
+    match F::skip_to_payload(ctx, ip, &mut cursor).protocol()? {
         protocol::TCP => Some(transport::parse(&mut cursor, protocol::TCP)?.opens_connection),
         // A datagram is a reply only if a connected socket matches it.
         protocol::UDP => {

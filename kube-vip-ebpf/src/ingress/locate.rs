@@ -20,7 +20,7 @@ pub struct TransportOffset {
     offset: u64,
 }
 
-/// Exclusive upper bound of the offsets that [`Family::payload`] can reach.
+/// Exclusive upper bound of the offsets that [`Family::skip_to_payload`] can reach.
 const OFFSET_LIMIT: u64 = 1 << 14;
 
 /// Bit offset of the protocol in a packed [`TransportOffset`].
@@ -73,9 +73,9 @@ impl TransportOffset {
 
 /// A frame whose extension headers are walked in place: one more call would exceed the stack.
 #[derive(Clone, Copy)]
-struct Shallow<H>(H);
+struct InlineExtensions<H>(H);
 
-impl<H: Hook> Frame for Shallow<H> {
+impl<H: Hook> Frame for InlineExtensions<H> {
     const INLINES_EXTENSIONS: bool = true;
 
     #[inline(always)]
@@ -98,7 +98,8 @@ fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
 
-    match F::payload(Shallow(ctx), ip, &mut cursor).protocol() {
+    // The wrapper has the extension headers walked inline, because one more call would exceed the stack.
+    match F::skip_to_payload(InlineExtensions(ctx), ip, &mut cursor).protocol() {
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
             Some(TransportOffset::of::<F>(protocol, &cursor, ctx))
         }

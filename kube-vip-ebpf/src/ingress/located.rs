@@ -3,8 +3,8 @@
 
 use kube_vip_common::stats::Reason;
 
-use super::verdict::{KIND, NAT, NAT_OPEN, NO_FLOW_RECORD};
-use super::{Arrival, Chosen, Refusal, TransportOffset, Verdict, balance};
+use super::verdict::{ADMIT_NAT_FLOW, NAT, STAGE_MASK, TRY_NAT_FLOW};
+use super::{Arrival, BackendChoice, Refusal, TransportOffset, Verdict, balance};
 use crate::family::Family;
 use crate::hook::Hook;
 use crate::packet::Packet;
@@ -22,7 +22,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let arrival = if word & FROM_TUNNEL == 0 { Arrival::Link } else { Arrival::Tunnel };
 
     // A packet with a truncated header matches no frontend.
-    let verdict = handle::<F>(packet, offset, arrival).unwrap_or(Verdict::UNBALANCED).pack();
+    let verdict = handle::<F>(packet, offset, arrival).unwrap_or(Verdict::NO_FRONTEND).pack();
     if offset.is_sctp() { without_nat(verdict) } else { verdict }
 }
 
@@ -39,17 +39,19 @@ fn handle<F: Family>(
 }
 
 /// Replaces a packed verdict that would lead to NAT. It is used for SCTP, whose checksum prevents port rewriting (RFC
-/// 9260 §6.8): a packet that needs NAT is refused, and one without a flow record skips the NAT lookup.
+/// 9260 §6.8): a packet that needs NAT is refused, and one that would be looked up among the NAT flows goes straight to
+/// the half-open table.
 ///
-/// It works on the packed verdict, because LLVM leaves parts of the enum uninitialised.
+/// It works on the packed verdict, because LLVM leaves parts of an enum uninitialised, and older verifiers reject
+/// reading those.
 #[inline(always)]
 fn without_nat(verdict: u64) -> u64 {
-    match verdict & KIND {
-        NAT | NAT_OPEN => {
+    match verdict & STAGE_MASK {
+        NAT | ADMIT_NAT_FLOW => {
             let refusal = Refusal::Unreachable(Reason::NoBackendUnreachable);
-            Chosen::unpack(verdict).refuse(refusal).pack()
+            BackendChoice::unpack(verdict).refuse(refusal).pack()
         }
-        NO_FLOW_RECORD => Verdict::unestablished(Chosen::unpack(verdict)).pack(),
+        TRY_NAT_FLOW => Verdict::try_half_open(BackendChoice::unpack(verdict)).pack(),
         _ => verdict,
     }
 }

@@ -43,7 +43,7 @@ pub struct Repeats {
 
 /// Whether the TTL is in the range with which peers mark forwarded packets, or was before it passed some routers.
 #[inline(always)]
-pub(super) fn is_near_mark(ttl: u8) -> bool {
+pub(super) fn is_near_reserved_ttl(ttl: u8) -> bool {
     (mark::ttl(0) - MAX_ROUTERS..=mark::ttl(mark::POSITIONS - 1)).contains(&ttl)
 }
 
@@ -58,7 +58,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
         return verdict;
     };
 
-    if !is_near_mark(F::ttl(ip)) || agent::is_from_peer::<F>(ethernet, ip) {
+    // A frame that comes directly from a peer is exempt, because peers limit their forwarding attempts themselves.
+    if !is_near_reserved_ttl(F::ttl(ip)) || agent::is_from_peer::<F>(ethernet, ip) {
         return verdict;
     }
     if maps::vip(&F::address(F::destination(ip))).is_none_or(|vip| vip.flags & VIRTUAL == 0) {
@@ -69,6 +70,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
     if !is_looping {
         return verdict;
     }
+    // Loops share a counter with packets that would return to their sender.
     count::reason(Reason::BackToSender);
     Verdict::done(Action::Drop).pack()
 }

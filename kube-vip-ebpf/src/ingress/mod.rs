@@ -107,16 +107,16 @@ pub mod visit;
 pub mod vlan;
 
 use self::agent::Arrival;
-pub use self::chosen::Chosen;
-use self::dispatch::finish;
+pub use self::chosen::BackendChoice;
+use self::dispatch::run_to_final_action;
 pub use self::forward::TunnelTarget;
 pub use self::locate::TransportOffset;
 pub use self::refuse::Refusal;
 pub(crate) use self::verdict::FIRST_FRAGMENT;
 pub use self::verdict::{Action, Verdict};
 
-/// The position in the TTL mark of a packet that is forwarded to a peer for the first time.
-const FIRST_POSITION: u8 = 0;
+/// The attempt number (the position in the TTL mark) of a packet that is forwarded to a peer for the first time.
+const FIRST_ATTEMPT: u8 = 0;
 
 /// The argument for a stage that needs none.
 const NO_ARGUMENT: u64 = 0;
@@ -154,6 +154,7 @@ fn general_path(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
         return Action::Next;
     };
 
+    // The removed VLAN tags, or 0 if none were removed.
     let mut tags = 0;
     if ethertype::is_tag(ethernet.ether_type) {
         tags = vlan::pop(packet);
@@ -171,13 +172,14 @@ fn general_path(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
     }
 
     let action = match ethernet.ether_type {
-        ethertype::IPV4 => finish::<V4>(packet, verdict),
+        ethertype::IPV4 => run_to_final_action::<V4>(packet, verdict),
         ethertype::IPV6 if !family::has_v6() => Action::Next,
-        // Neighbour solicitations go to a multicast address, which the filter of our addresses would not match.
+        // The IPv6 stages ignore packets that are not for one of our addresses. Neighbour solicitations go to a
+        // multicast address, so they need their own handler.
         ethertype::IPV6 if nd::is_solicitation_or_advertisement(&cursor) => {
             Action::from_number(nd::run(packet))
         }
-        ethertype::IPV6 => finish::<V6>(packet, verdict),
+        ethertype::IPV6 => run_to_final_action::<V6>(packet, verdict),
         ethertype::ARP => Action::from_number(arp::run(packet)),
         _ => Action::Next,
     };
@@ -185,6 +187,7 @@ fn general_path(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
     trace::verdict(packet, action);
     capture::verdict(packet, action);
     if tags != 0 && action != Action::Drop {
+        // `push` returns the number of the same action, or that of a drop if it fails.
         return Action::from_number(vlan::push(packet, tags, action as u32).into());
     }
     action
@@ -209,7 +212,7 @@ fn is_for_other_host(ctx: impl Hook, ethernet: &EthHdr) -> bool {
 /// Drops another host's frame for a balanced port. The kernel would ignore it, but a later TC load balancer might
 /// send it to a backend of its own, which would reset the connection.
 #[inline(always)]
-fn drop_flooded() -> Action {
+fn drop_for_other_host() -> Action {
     count::reason(Reason::Flooded);
     Action::Drop
 }

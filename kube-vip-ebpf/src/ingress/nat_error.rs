@@ -12,7 +12,7 @@ use super::{Action, Verdict, nat};
 use crate::family::{Family, NatEntry as _, Ports};
 use crate::hook::Hook;
 use crate::maps::SETTINGS;
-use crate::packet::{Packet, length};
+use crate::packet::{Packet, frame_length};
 use crate::{count, handshake};
 
 stage!(run[nat_error4, nat_error6, tc_nat_error4, tc_nat_error6] = raw(stage));
@@ -41,7 +41,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     };
     let quoted_destination = F::destination(icmp.quoted);
     let quoted_source = F::source(icmp.quoted);
-    let entry = F::translation(&F::tuple(quoted_destination, quoted_source, ports))?;
+    let entry = F::nat_entry(&F::tuple(quoted_destination, quoted_source, ports))?;
 
     // An unreachable error on its way to the client counts as the backend's refusal.
     if entry.is_reply() && handshake::is_unreachable::<F>(*icmp.type_and_code) {
@@ -62,8 +62,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     // The outer source is replaced too, because a router's address may be unroutable or filtered on the other side. The
     // outer destination is the same as the quoted source.
     let IcmpError { ethernet, ip, .. } = icmp;
-    let outer_delta = F::change(F::source(ip), entry.source())
-        .join(F::change(quoted_source, entry.destination()));
+    let outer_delta = F::checksum_delta(F::source(ip), entry.source())
+        .join(F::checksum_delta(quoted_source, entry.destination()));
     F::translate(
         ctx,
         ip,
@@ -72,7 +72,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         nat::next_ttl(F::ttl(ip)),
         outer_delta,
     );
-    Some(nat::transmit::<F>(ctx, ethernet, entry, length(ctx, F::length(ip))))
+    Some(nat::transmit::<F>(ctx, ethernet, entry, frame_length(ctx, F::total_length(ip))))
 }
 
 /// Rewrites the addresses and ports of the packet that an ICMP error quotes, and updates the checksums. That packet
@@ -91,8 +91,8 @@ fn translate_quoted_packet<F: Family>(
     let new_source_port = ports.destination.to_be_bytes();
     let new_destination_port = ports.source.to_be_bytes();
 
-    let quoted_address_delta = F::change(*old_source, entry.destination())
-        .join(F::change(*old_destination, entry.source()));
+    let quoted_address_delta = F::checksum_delta(*old_source, entry.destination())
+        .join(F::checksum_delta(*old_destination, entry.source()));
     let ports_delta = error::port_delta(*icmp.quoted_source_port, new_source_port)
         .join(error::port_delta(*icmp.quoted_destination_port, new_destination_port));
     let quoted_checksum_delta = error::update_quoted_checksum(
@@ -101,12 +101,15 @@ fn translate_quoted_packet<F: Family>(
         quoted_address_delta.join(ports_delta),
     );
 
-    // Four addresses change: the quoted source and destination, and the outer destination and source.
-    let address_delta = F::error_change(*old_source, entry.destination())
-        .join(F::error_change(*old_destination, entry.source()))
-        .join(F::error_change(*old_source, entry.destination()))
-        .join(F::error_change(F::source(icmp.ip), entry.source()));
-    // In the kernel's sum of the whole packet, the new ICMP checksum cancels out those changes.
+    // Four addresses change: the quoted source and destination, and the outer destination and source. The error is
+    // addressed to the sender of the quoted packet, so `old_source` is also the outer destination. For IPv4 these
+    // deltas are 0, because the ICMP checksum is not affected.
+    let address_delta = F::icmp_checksum_delta(*old_source, entry.destination())
+        .join(F::icmp_checksum_delta(*old_destination, entry.source()))
+        .join(F::icmp_checksum_delta(*old_source, entry.destination()))
+        .join(F::icmp_checksum_delta(F::source(icmp.ip), entry.source()));
+    // The kernel may hold a sum of the whole packet (`skb->csum`). The new ICMP checksum changes that sum by the
+    // opposite of `address_delta`, which is reported here. The address setters report their own changes.
     ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
     let total_delta = address_delta.join(ports_delta).join(quoted_checksum_delta);
     *icmp.checksum = total_delta.update(u16::from_ne_bytes(*icmp.checksum)).to_ne_bytes();

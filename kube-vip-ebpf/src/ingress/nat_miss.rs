@@ -2,7 +2,7 @@
 //! connections may predate the peer's agent.
 
 use super::transport::Transport;
-use super::{Chosen, Verdict, forward, locate, pick};
+use super::{BackendChoice, Verdict, forward, locate, pick};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
 use crate::maps;
@@ -14,15 +14,16 @@ stage!(run[left4, left6, tc_left4, tc_left6] = chosen(handle));
 /// Handles a TCP segment whose Maglev slot has moved to a peer, and which has no NAT flow here. It is forwarded to that
 /// peer, unless it completes a handshake that began on this host. Returns `None` if parsing or the node lookup fails.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     if !transport.opens_connection && completes_local_handshake::<F>(ip, &transport) {
-        return Some(Verdict::unestablished(chosen));
+        // The next stage makes the half-open flow established, and delivers the segment.
+        return Some(Verdict::try_half_open(choice));
     }
 
-    let hop = F::hop(maps::node(chosen.slot)?);
-    Some(forward::to_next_hop::<F>(ctx, ethernet, ip, hop, forward::Target::of(chosen.slot)))
+    let hop = F::hop(maps::node(choice.slot)?);
+    Some(forward::to_next_hop::<F>(ctx, ethernet, ip, hop, forward::Target::of(choice.slot)))
 }
 
 /// Whether the segment is the last ACK of a handshake that began on this host just before the Maglev table changed.
@@ -46,6 +47,6 @@ fn completes_local_handshake<F: Family>(ip: &F::Header, transport: &Transport<'_
     // The segment must acknowledge the backend's SYN-ACK. A half-open record alone proves nothing, because a refused
     // connection leaves one too.
     let reply = record::reply_tuple::<F>(F::source(ip), ports, &flow_record);
-    maps::in_place(F::half(), &reply)
-        .is_some_and(|reply_record| reply_record.answer() == transport.ack_number)
+    maps::get(F::half_open_table(), &reply)
+        .is_some_and(|reply_record| reply_record.expected_ack() == transport.ack_number)
 }

@@ -9,7 +9,8 @@ use network_types::eth::EthHdr;
 use super::forward::Target;
 use super::nat::{drop_if_unforwardable, link_of};
 use super::{
-    Action, Chosen, Verdict, drop_flooded, forward, is_for_other_host, locate, source_ranges,
+    Action, BackendChoice, Verdict, drop_for_other_host, forward, is_for_other_host, locate,
+    source_ranges,
 };
 use crate::family::Family;
 use crate::hook::Hook;
@@ -28,22 +29,22 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 /// to all hosts, only its owner may translate, so other hosts forward the packet there. The packet is dropped if it
 /// cannot be sent to the backend, or the client is outside the source ranges.
 ///
-/// `packed_chosen` holds the selected backend. Returns `None` if parsing or a map lookup fails.
+/// `packed_choice` holds the selected backend. Returns `None` if parsing or a map lookup fails.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_chosen: u64) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_choice: u64) -> Option<Verdict> {
     let ctx = packet.context();
-    let chosen = Chosen::unpack(packed_chosen);
+    let choice = BackendChoice::unpack(packed_choice);
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     if is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::done(drop_flooded()));
+        return Some(Verdict::done(drop_for_other_host()));
     }
 
     let vip = maps::vip(&F::address(F::destination(ip)))?;
     if vip.owner != THIS_NODE.into() && vip.flags & ROUTED == 0 {
-        return Some(forward_to_owner::<F>(ctx, ethernet, ip, chosen, vip.owner));
+        return Some(forward_to_owner::<F>(ctx, ethernet, ip, choice, vip.owner));
     }
 
-    let to_backend = link_of(F::hop(maps::node(chosen.slot)?));
+    let to_backend = link_of(F::hop(maps::node(choice.slot)?));
     if to_backend.ifindex == 0 {
         return Some(drop_and_log(ctx, Reason::NoNextHop, ethernet));
     }
@@ -51,14 +52,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_chosen: u64) -> 
         return Some(verdict);
     }
 
-    if chosen.has_source_ranges
+    if choice.has_source_ranges
         && let Some(verdict) =
             source_ranges::drop_if_excluded::<F>(ctx, ethernet, ip, transport.ports)
     {
         return Some(verdict);
     }
 
-    Some(Verdict::first_nat_port(packed_chosen))
+    Some(Verdict::first_nat_port(packed_choice))
 }
 
 /// Forwards the packet to the VIP's `owner`, which alone gets the replies and so may translate. Drops it if the owner
@@ -68,10 +69,10 @@ fn forward_to_owner<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
-    chosen: Chosen,
+    choice: BackendChoice,
     owner: u32,
 ) -> Verdict {
-    if chosen.is_from_peer() {
+    if choice.is_from_peer() {
         return drop_and_log(ctx, Reason::NatNotOwner, ethernet);
     }
 
@@ -81,7 +82,7 @@ fn forward_to_owner<F: Family>(
             ethernet,
             ip,
             hop,
-            Target::via(owner as u16, chosen.slot),
+            Target::via(owner as u16, choice.slot),
         ),
         None => drop_and_log(ctx, Reason::NatNoOwner, ethernet),
     }

@@ -8,7 +8,7 @@ use kube_vip_common::nat::{self, PORT_TRIES, PortRange};
 
 use super::nat::client_link;
 use super::nat_begin::snat_source;
-use super::{Action, Chosen, Verdict, locate};
+use super::{Action, BackendChoice, Verdict, locate};
 use crate::event;
 use crate::family::{Family, NatState, Ports, Translation, protocol};
 use crate::hook::Hook;
@@ -25,26 +25,27 @@ const NO_PORT: u16 = 0;
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let ctx = packet.context();
-    let Some(reserved_port) = handle::<F>(packet, word) else {
+    // `None` is an error, whereas `NO_PORT` means that this round has found no free port.
+    let Some(reserved_port) = try_ports::<F>(packet, word) else {
         return Verdict::done(Action::Drop).pack();
     };
 
-    // Unpacking again keeps the fields off the stack during the search.
+    // The search has unpacked `word` too. `black_box` keeps LLVM from holding those fields on the stack until here.
     let word = core::hint::black_box(word);
-    let chosen = Chosen::unpack(word);
+    let choice = BackendChoice::unpack(word);
     let round = Verdict::round(word);
     let verdict = match reserved_port {
-        NO_PORT if u32::from(round) + 1 < MAX_ROUNDS => Verdict::nat_port(chosen, round + 1),
-        NO_PORT => report_exhaustion(ctx, chosen),
-        reserved_port => Verdict::nat_begin(chosen, reserved_port),
+        NO_PORT if u32::from(round) + 1 < MAX_ROUNDS => Verdict::search_nat_port(choice, round + 1),
+        NO_PORT => report_exhaustion(ctx, choice),
+        reserved_port => Verdict::record_nat_flow(choice, reserved_port),
     };
     verdict.pack()
 }
 
 /// Reports port exhaustion and drops the packet.
 #[inline(always)]
-fn report_exhaustion(ctx: impl Hook, chosen: Chosen) -> Verdict {
-    if let Some(backend) = BACKENDS.get(chosen.slot.backend()) {
+fn report_exhaustion(ctx: impl Hook, choice: BackendChoice) -> Verdict {
+    if let Some(backend) = BACKENDS.get(choice.slot.backend()) {
         event::ports_exhausted(ctx, backend.address);
     }
     Verdict::done(Action::Drop)
@@ -60,14 +61,16 @@ const SCARCE_ROUND: u32 = MAX_ROUNDS / 2;
 /// Tries a few source ports for a new NAT flow, and reserves a free one by inserting the flow's reply entry. Returns
 /// that port, [`NO_PORT`] if none was free, or `None` if parsing or a map lookup fails.
 ///
-/// `word` packs the chosen backend with either the round of the search or the port of the connection that is replaced.
+/// `word` holds this stage's packed arguments: the chosen backend, and one field with two meanings. In the first round,
+/// that field may hold the NAT port of a connection that is replaced. Later it holds the round's number. Each of its
+/// two accessors returns a default for the other meaning.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u16> {
+fn try_ports<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u16> {
     const INITIAL_STATE: u16 = 0;
-    const IS_REPLY: bool = false;
+    const PACKET_IS_REPLY: bool = false;
 
     let ctx = packet.context();
-    let chosen = Chosen::unpack(word);
+    let choice = BackendChoice::unpack(word);
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let vip = F::destination(ip);
     let ports = transport.ports;
@@ -81,17 +84,18 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
             destination: ports.source,
             protocol: ports.protocol,
         },
-        backend: chosen.slot.backend(),
+        backend: choice.slot.backend(),
         reply: true,
-        link: client_link(ctx, ethernet, chosen),
+        link: client_link(ctx, ethernet, choice),
         tracking: NatState {
-            state: nat::next(INITIAL_STATE, IS_REPLY, transport.tcp_flags),
+            // Both entries start in the state after this packet, which is the client's and not a reply.
+            state: nat::next(INITIAL_STATE, PACKET_IS_REPLY, transport.tcp_flags),
             seen: maps::clock(),
         },
     });
 
-    let backend = BACKENDS.get(chosen.slot.backend())?;
-    let (snat_address, port_range) = snat_source::<F>(vip, ports, chosen)?;
+    let backend = BACKENDS.get(choice.slot.backend())?;
+    let (snat_address, port_range) = snat_source::<F>(vip, ports, choice)?;
 
     // The search starts with the port of the replaced connection, or else with the client's own.
     let first_port = Verdict::former_port_or(word, ports.source);
@@ -115,9 +119,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
 /// Tries a few SNAT ports in `range`, and reserves a free one by inserting `reply_entry`. Returns that port, or
 /// [`NO_PORT`]. With `is_scarce`, recently closed connections give up their ports too.
 ///
-/// `ports` are those of a reply from `server` to `snat_address`, so the destination is the first port to try. That is
-/// normally the client's, since it is random (RFC 6056) and usually free. Only the reply tuple must be unique, so each
-/// server has the full range.
+/// `ports` are those of a reply from `server` to `snat_address`. Their destination is the first SNAT port to try,
+/// normally the client's own source port, which is random (RFC 6056) and usually free. Only the reply tuple must be
+/// unique, so each server has the full range.
 #[inline(always)]
 fn reserve_port<F: Family>(
     ctx: impl Hook,
@@ -134,11 +138,14 @@ fn reserve_port<F: Family>(
             && !maps::is_frontend(F::frontend_key(snat_address, ports))
         {
             let reply = F::tuple(server, snat_address, ports);
-            if reclaim::<F>(ctx, &reply, is_scarce) && F::nat_insert(&reply, reply_entry) {
+            if try_free_reply_tuple::<F>(ctx, &reply, is_scarce)
+                && F::nat_insert(&reply, reply_entry)
+            {
                 return ports.destination;
             }
         }
-        ports.destination = range.nth(maps::next_try());
+        // A counter that all searches share selects the next port.
+        ports.destination = range.nth(maps::next_port_attempt());
     }
     NO_PORT
 }
@@ -146,7 +153,7 @@ fn reserve_port<F: Family>(
 /// Whether a new NAT flow can use this 5-tuple for its replies. Deletes an expired flow that holds it; if ports are
 /// scarce, a connection that both ends have closed counts as expired.
 #[inline(never)]
-fn reclaim<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: bool) -> bool {
+fn try_free_reply_tuple<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: bool) -> bool {
     let Some(NatState { state, seen }) = F::nat_state(reply) else {
         // No NAT flow has the tuple, but a socket of this host may have taken the port before the agent reserved the
         // NAT ports.

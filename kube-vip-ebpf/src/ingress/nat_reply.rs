@@ -21,7 +21,7 @@ stage!(run[nat_reply4, nat_reply6, tc_nat_reply4, tc_nat_reply6] = raw(stage));
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
+    handle::<F>(packet).unwrap_or(Verdict::NO_FRONTEND).pack()
 }
 
 /// Translates a backend's reply to a NAT flow and sends it to the client. Drops it if its entry or the client's next
@@ -35,7 +35,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let Some(entry) = F::translation(&flow).filter(|entry| entry.is_reply()) else {
+    let Some(entry) = F::nat_entry(&flow).filter(|entry| entry.is_reply()) else {
+        // The entry may still be on its way: from the old maps during an upgrade, or from the VIP's previous owner.
         if !may_await_entry::<F>(ctx, ethernet, ip, transport.ports.destination) {
             return None;
         }
@@ -49,7 +50,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return Some(Verdict::done(Action::Drop));
     }
 
-    // A backend's refusal of a connection may be hidden from the client, so that it retries.
+    // A backend's refusal of a connection may be hidden from the client, so that it retries. A frame for another host's
+    // MAC address is not ours to judge.
     if transport.tcp_flags.rst
         && !is_for_other_host(ctx, ethernet)
         && withhold_refusal::<F>(&flow, transport.ack_number)
@@ -57,6 +59,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return Some(Verdict::done(Action::Drop));
     }
 
+    // The last argument is the choice of backend, which a reply does not have.
     nat::translate_existing::<F>(ctx, ethernet, ip, transport, &flow, entry, None)
 }
 
@@ -71,26 +74,32 @@ fn may_await_entry<F: Family>(
 ) -> bool {
     let vip = maps::vip(&F::address(F::destination(ip)));
     // Ports that Pods use for outgoing connections are left to nftables. It drops unknown packets to them, so no RST
-    // can follow.
+    // can follow. Nodes claim such ports in blocks of 256, and `is_usable` says whether they can claim this block.
     if vip.is_some_and(|vip| vip.flags & EGRESS != 0) && egress::is_usable(egress::block(port)) {
         return false;
     }
 
-    let is_copying_flows = maps::takes_over() || vip.is_some_and(ownership::awaits_replication);
+    let is_copying_flows =
+        maps::is_upgrade_copying_flows() || vip.is_some_and(ownership::awaits_replication);
+    // NAT uses no port below `FIRST_PORT`.
     is_copying_flows && port >= FIRST_PORT && !is_for_other_host(ctx, ethernet)
 }
 
 /// Decides whether to drop the RST with which a NAT backend refuses a connection, so that the client repeats its SYN.
-/// If so, the flow is deleted, and that SYN selects a backend afresh. `acknowledgement` is 0 if the RST has none.
+/// If so, the flow is deleted, and that SYN selects a backend afresh.
+///
+/// `acknowledgement` has the RST's ACK number in its low 32 bits and a marker bit above them. It is 0 if the RST has no
+/// ACK.
 #[inline(never)]
 fn withhold_refusal<F: Family>(reply: &F::Tuple, acknowledgement: u64) -> bool {
-    let Some(entry) = F::translation(reply) else { return false };
-    // Only a reset that is the backend's first reply, and acknowledges the SYN, refuses the connection.
+    let Some(entry) = F::nat_entry(reply) else { return false };
+    // Only a reset that is the backend's first reply, and has an ACK, refuses the connection.
     if entry.tracking().state & REPLIED != 0 || acknowledgement == 0 {
         return false;
     }
 
     let frontend = F::frontend_key(entry.source(), entry.ports(protocol::TCP).reversed());
+    // The reset is dropped only once for each SYN, and only if a retry could reach another backend.
     if !refusal::withhold(frontend, entry.backend(), acknowledgement as u32) {
         return false;
     }

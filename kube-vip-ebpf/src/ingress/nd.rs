@@ -10,7 +10,7 @@ use network_types::ip::Ipv6Hdr;
 
 use super::{Action, UNKNOWN_OWNER};
 use crate::family::{Family as _, Halves, V6, protocol};
-use crate::frame::{Both, Cursor, Word};
+use crate::frame::{Cursor, HeaderPair, Word};
 use crate::hook::Hook;
 use crate::packet::Packet;
 use crate::{abandoned, count, event, maps, ownership};
@@ -48,8 +48,8 @@ const MAX_OPTION_UNITS: usize = 8;
 
 #[inline(always)]
 pub(super) fn is_solicitation_or_advertisement(cursor: &Cursor<'_>) -> bool {
-    let packet = cursor.peek::<Both<Ipv6Hdr, u8>>();
-    packet.is_some_and(|Both(ip, kind)| {
+    let packet = cursor.peek::<HeaderPair<Ipv6Hdr, u8>>();
+    packet.is_some_and(|HeaderPair(ip, kind)| {
         ip.next_hdr == protocol::ICMPV6 && matches!(kind, SOLICITATION | ADVERTISEMENT)
     })
 }
@@ -70,8 +70,8 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     };
 
     let [[kind, ..], _] = *icmp_header;
-    // While the agent is gone, other hosts may claim our VIPs. This is asked for every message, because it also updates
-    // the agent liveness state that other paths read.
+    // While the agent is gone, other hosts may claim our VIPs. This call also updates the recorded state of the agent,
+    // so every packet makes it.
     let accepts_all_claims = abandoned::accepts_all_claims();
 
     // Neighbours learn an address from both kinds of message: the target of an advertisement, or the source of a
@@ -104,6 +104,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let Some(vip) = virtual_ip(Halves::of(target)) else {
         return Action::Next;
     };
+    // The kernel answers instead if the VIP is tied to one interface, or another program may have taken it over.
     if abandoned::defers_to_kernel(vip) {
         return Action::Next;
     }
@@ -123,6 +124,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     }
 
     count::reason(Reason::NdAnswered);
+    // Our egress program blocks other programs' claims to a VIP, so mark this reply as ours.
     ctx.mark_as_own();
     Action::Transmit
 }
@@ -151,7 +153,7 @@ fn requester_mac(mut packet: Packet<'_, impl Hook>) -> PackedMac {
 /// invalid.
 #[inline(always)]
 fn validate_solicitation(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
-    let sender = cursor.take::<EthHdr>()?.src_addr;
+    let frame_source_mac = cursor.take::<EthHdr>()?.src_addr;
     let ip = cursor.take::<Ipv6Hdr>()?;
     let icmp_header = *cursor.take::<[Word; 2]>()?;
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
@@ -181,16 +183,18 @@ fn validate_solicitation(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
             continue;
         }
 
-        // The first two bytes are the option's type, and its length in units.
+        // Read as a big-endian number, an option has its type and its length in units in the top 16 bits.
         let [kind, units] = ((option.to_be() >> 48) as u16).to_be_bytes();
         if [kind, units] == SOURCE_LINK_LAYER {
-            // The MAC address follows, so the shifts clear those two bytes.
+            // The MAC address is the low 48 bits. It stays in a number, because the verifier rejects misaligned byte
+            // arrays on the stack.
             link_layer = Some(PackedMac(option.to_be() << 16 >> 16));
         }
         // An option of length 0 is invalid.
         remaining_units = units.checked_sub(1)?;
     }
 
+    // All options must have been read to their end, and the checksum must be correct.
     let too_long = usize::from(length) > FIXED_LENGTH as usize + MAX_OPTION_UNITS * 8;
     if too_long || remaining_units != 0 || sum.checksum() != 0 {
         return None;
@@ -205,7 +209,7 @@ fn validate_solicitation(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
 
     Some(match link_layer {
         Some(link_layer) => link_layer,
-        None => PackedMac::new(sender),
+        None => PackedMac::new(frame_source_mac),
     })
 }
 

@@ -11,11 +11,11 @@ use kube_vip_common::{label, mark};
 use network_types::eth::EthHdr;
 
 use super::create_flow::{backend_id, reopen};
-use super::{Action, Chosen, OVERWRITE, Verdict, is_for_other_host, transport};
+use super::{Action, BackendChoice, OVERWRITE, Verdict, is_for_other_host, transport};
 use crate::family::{Family, Record as _, protocol};
 use crate::hook::{Hook, Raw};
 use crate::maps::{self, BACKENDS, Entries as _, SETTINGS};
-use crate::packet::{Packet, length};
+use crate::packet::{Packet, frame_length};
 use crate::{count, flow_cache, handshake, record};
 
 stage!(run[netfilter4, netfilter6, tc_netfilter4, tc_netfilter6] = chosen(handle));
@@ -28,29 +28,31 @@ pub(super) fn is_in_use() -> bool {
 /// Handles the first packet of a flow whose address translation is left to netfilter. The packet gets a label that
 /// tells the agent's DNAT rule which backend was chosen, and is then recorded and passed to the kernel.
 ///
-/// If the frontend does not use netfilter, the verdict continues with the usual stage. `None` drops the packet.
+/// If the frontend does not use netfilter, the verdict continues with `create_flow`, which keeps the source port.
+/// `None` drops the packet.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
 
-    let id = chosen.slot.backend();
+    let id = choice.slot.backend();
     let label = label_for::<F>(&flow, id);
-    // A label of 0 means that the frontend does not use netfilter. The usual stage also drops other hosts' frames.
+    // A label of 0 means that the frontend does not use netfilter. A frame for another host's MAC address goes to
+    // `create_flow` too, which drops it.
     if label == 0 || is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::create_flow(chosen, Verdict::KEEP_PORT));
+        return Some(Verdict::create_flow(choice, Verdict::KEEP_PORT));
     }
 
     attach_label(ctx, ethernet, label);
-    if chosen.is_from_peer() {
+    if choice.is_from_peer() {
         // Replace the reserved TTL with which the peer has marked the packet.
         F::set_ttl(ctx, ip, mark::delivered(F::ttl(ip)));
         count::reason(Reason::DeliveredForPeer);
     }
-    count::sent(ctx, id, length(ctx, F::length(ip)));
+    count::sent(ctx, id, frame_length(ctx, F::total_length(ip)));
 
-    let mut flow_record = endpoint::<F>(&flow, id, label);
+    let mut flow_record = new_flow_record::<F>(&flow, id, label);
     if record_flow::<F>(&flow, &mut flow_record).is_none() {
         count::reason(Reason::FlowTableFull);
         return None;
@@ -58,20 +60,26 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     Some(Verdict::done(Action::Pass))
 }
 
-/// Records a new flow whose addresses netfilter translates as half-open, and counts its handshake. An established
-/// connection to the same backend keeps its records instead. Returns `None` if an insert fails.
+/// Records a new flow as half-open, and counts its handshake. Netfilter, and not these programs, translates the flow's
+/// addresses. An established connection to the same backend keeps its records instead. Returns `None` if an insert
+/// fails.
 ///
-/// The replies come from the frontend's address, so both directions have the same record, `endpoint`, and no other flow
-/// can have their tuple.
+/// The replies come from the frontend's address, so both directions have the same record, `flow_record`, and no other
+/// flow can have their tuple.
 #[inline(always)]
-pub(super) fn record_flow<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> Option<()> {
+pub(super) fn record_flow<F: Family>(
+    flow: &F::Tuple,
+    flow_record: &mut F::FlowRecord,
+) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
-    let id = backend_id::<F>(endpoint);
-    let reply = &record::reply_tuple::<F>(client, ports, endpoint);
+    let id = backend_id::<F>(flow_record);
+    let reply = &record::reply_tuple::<F>(client, ports, flow_record);
 
-    if let Some(established) = maps::in_place_mut(F::flows(), flow) {
+    if let Some(established) = maps::get_mut(F::flows(), flow) {
         // An unexpected SYN must not break the connection; the backend decides which is valid (RFC 5961 §4).
-        if ports.protocol != protocol::UDP && F::parts(established) == F::parts(endpoint) {
+        if ports.protocol != protocol::UDP
+            && F::record_parts(established) == F::record_parts(flow_record)
+        {
             reopen::<F>(established);
             handshake::count(id, handshake::OPENED);
             return Some(());
@@ -80,22 +88,23 @@ pub(super) fn record_flow<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint
         // Otherwise the new flow replaces the established one.
         record::remove_flow::<F>(flow);
     }
+    // An established reply record of an earlier flow would hide the new half-open one.
     let _ = F::replies().remove(reply);
 
-    match maps::in_place(F::half(), reply) {
+    match maps::get(F::half_open_table(), reply) {
         // A half-open record for the same backend means that the client has repeated its first packet.
         Some(earlier) if backend_id::<F>(earlier) == id => {
-            handshake::count(id, handshake::events_of_repeated_syn(earlier.marks()));
+            handshake::count(id, handshake::events_of_repeated_syn(earlier.flags()));
         }
         _ => {
-            let reply_record = &*endpoint;
-            F::half().insert(reply, reply_record, OVERWRITE).ok()?;
+            let reply_record = &*flow_record;
+            F::half_open_table().insert(reply, reply_record, OVERWRITE).ok()?;
             handshake::count(id, handshake::OPENED);
         }
     }
 
     if ports.protocol == protocol::UDP {
-        *endpoint.stamp() = maps::clock();
+        *flow_record.timestamp_mut() = maps::clock();
     } else {
         // The NAT entry of an earlier connection from the same port would capture the handshake's last ACK.
         F::nat_remove(flow);
@@ -103,7 +112,7 @@ pub(super) fn record_flow<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint
 
     // Tell the flow cache that this handshake's record is in the half-open table.
     flow_cache::mark_handshake_in_table::<F>(flow);
-    F::half().insert(flow, endpoint, OVERWRITE).ok()
+    F::half_open_table().insert(flow, flow_record, OVERWRITE).ok()
 }
 
 /// Returns the label, a hash of backend `id`, that tells netfilter's DNAT rule where to send a new flow. Returns 0 if
@@ -118,18 +127,18 @@ pub(crate) fn label_for<F: Family>(flow: &F::Tuple, id: u32) -> u32 {
 /// Builds the record of a flow that netfilter translates to backend `id`. It holds the frontend's own address, so the
 /// programs leave the packets unchanged. Some bits of the backend's `label` show later whether that id has been reused.
 #[inline(always)]
-pub(crate) fn endpoint<F: Family>(flow: &F::Tuple, id: u32, label: u32) -> F::Endpoint {
+pub(crate) fn new_flow_record<F: Family>(flow: &F::Tuple, id: u32, label: u32) -> F::FlowRecord {
     let (_, vip, ports) = F::tuple_parts(flow);
-    let mut endpoint = F::endpoint(vip, ports.destination, id);
-    *endpoint.flags() = label::to_flags(label);
-    endpoint
+    let mut flow_record = F::new_record(vip, ports.destination, id);
+    *flow_record.flags_mut() = label::to_flags(label);
+    flow_record
 }
 
 /// Returns the label of a flow that netfilter translates, given its record. Returns 0 if its backend is out of service.
 #[inline(always)]
-pub(super) fn label_of<F: Family>(endpoint: &F::Endpoint) -> u32 {
-    let (_, _, id) = F::parts(endpoint);
-    recorded_label(id, endpoint.marks().into())
+pub(super) fn label_of<F: Family>(flow_record: &F::FlowRecord) -> u32 {
+    let (_, _, id) = F::record_parts(flow_record);
+    recorded_label(id, flow_record.flags().into())
 }
 
 /// Puts a backend's `label` where netfilter's DNAT rule reads it: into the packet's priority at TC, and into the source

@@ -5,9 +5,9 @@ use kube_vip_common::node::{NAT, THIS_NODE};
 use kube_vip_common::stats::Reason;
 use kube_vip_common::table::Slot;
 
-use super::forward::is_client_of;
+use super::forward::is_client_on_node;
 use super::transport::{self, Transport};
-use super::{Action, Chosen, Refusal, Verdict, balance, pick, rate_limit, source_ranges};
+use super::{Action, BackendChoice, Refusal, Verdict, balance, pick, rate_limit, source_ranges};
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
 use crate::maps;
@@ -18,27 +18,28 @@ stage!(run[open4, open6, tc_open4, tc_open6] = chosen(handle));
 /// Admits a new flow that this host is to serve: selects its local backend, and checks the source ranges and the rate
 /// limit. The verdict records the flow, refuses it, or passes it on. Returns `None` if the headers cannot be parsed.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
 
-    let mut slot = chosen.slot;
-    // Such a datagram has already visited other hosts, in search of an existing session.
-    let has_visited = transport.is_udp() && chosen.is_second_chance();
-    // If a peer has sent the flow here although this host's table names another host or none, choose among the local
-    // backends. The exception is a datagram that merely returns from its visits to an empty slot.
-    if chosen.is_from_peer() && slot.node() != THIS_NODE && (slot.is_some() || !has_visited) {
+    let mut slot = choice.slot;
+    // UDP has no SYN, so a datagram may first be sent to other hosts to look for its session. This one has been.
+    let has_visited = transport.is_udp() && choice.is_second_chance();
+    // A peer may have sent the flow here although this host's table names another host, or none. Then choose among the
+    // local backends, unless the table has no backend and the datagram only returns from its search. `choice.slot`
+    // keeps the table's own entry.
+    if choice.is_from_peer() && slot.node() != THIS_NODE && (slot.is_some() || !has_visited) {
         slot = local_slot::<F>(ip, transport.ports);
 
-        // SCTP cannot use NAT, and a datagram that has visited other hosts takes a local backend if there is one.
+        // SCTP cannot use NAT, and a datagram that has searched other hosts takes a local backend if there is one.
         let stays_local = transport.is_sctp() || (has_visited && slot.is_some());
-        if !stays_local && needs_nat::<F>(ip, chosen.slot) {
+        if !stays_local && needs_nat::<F>(ip, choice.slot) {
             // The peer forwarded this packet to the VIP's owner for NAT.
-            return Some(Verdict::nat(chosen));
+            return Some(Verdict::nat(choice));
         }
     }
 
-    if chosen.has_source_ranges
+    if choice.has_source_ranges
         && let Some(verdict) =
             source_ranges::drop_if_excluded::<F>(ctx, ethernet, ip, transport.ports)
     {
@@ -46,18 +47,18 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     }
 
     if !slot.is_some() {
-        // There is no local backend, but this host's table names another host, and may be newer than the peer's. This
-        // verdict lets a later stage forward the packet there.
-        if chosen.is_from_peer() && chosen.slot.is_some() {
-            return Some(Verdict::unestablished(chosen));
+        // There is no local backend, but this host's table names another host, and may be newer than the peer's. The
+        // packet has no half-open record, so the later stages will forward it there.
+        if choice.is_from_peer() && choice.slot.is_some() {
+            return Some(Verdict::try_half_open(choice));
         }
-        return Some(chosen.refuse(refusal_without_backend::<F>(ip, &transport, chosen)));
+        return Some(choice.refuse(refusal_without_backend::<F>(ip, &transport, choice)));
     }
 
     if !rate_limit::take_token::<F>(ip, transport.ports) {
         return Some(Verdict::done(Action::Drop));
     }
-    Some(Verdict::create_flow(Chosen { slot, ..chosen }, Verdict::KEEP_PORT))
+    Some(Verdict::create_flow(BackendChoice { slot, ..choice }, Verdict::KEEP_PORT))
 }
 
 /// Whether the slot's backend can only be reached by NAT: its host has no agent, or the client runs on that host.
@@ -65,7 +66,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 fn needs_nat<F: Family>(ip: &F::Header, slot: Slot) -> bool {
     slot.is_some()
         && maps::node(slot)
-            .is_some_and(|node| F::hop(node).way == NAT || is_client_of::<F>(ip, node))
+            .is_some_and(|node| F::hop(node).way == NAT || is_client_on_node::<F>(ip, node))
 }
 
 /// Selects one of this host's own backends, for a packet that a peer has sent here although this host's table names
@@ -87,7 +88,7 @@ fn local_slot<F: Family>(ip: &F::Header, ports: Ports) -> Slot {
 fn refusal_without_backend<F: Family>(
     ip: &F::Header,
     transport: &Transport<'_>,
-    chosen: Chosen,
+    choice: BackendChoice,
 ) -> Refusal {
     let key = F::frontend_key(F::destination(ip), transport.ports);
     let drops_silently = maps::frontend(key).is_some_and(|frontend| frontend.flags & SILENT != 0);
@@ -96,7 +97,7 @@ fn refusal_without_backend<F: Family>(
         Refusal::Dropped(Reason::NoBackendDropped)
     } else if !transport.is_tcp() {
         Refusal::Unreachable(Reason::NoBackendUnreachable)
-    } else if chosen.is_from_peer() {
+    } else if choice.is_from_peer() {
         // A forwarded frame does not show the route to the client, so the kernel must send the RST.
         Refusal::Closed(Reason::NoBackendReset)
     } else {

@@ -7,7 +7,7 @@ use kube_vip_common::pool::{CHUNK_CELLS, Entry, PooledTable};
 use kube_vip_common::table::{self, DEFAULT_TABLE_SLOTS, Geometry, Line, SLOTS_PER_LINE, Slot};
 
 use crate::maps::{self, POOL, POOL_CELLS, TABLES, TABLES_SIZED, line};
-use crate::plain::expected;
+use crate::plain::or_decline;
 
 /// A table's own array consists of lines. The first is its header, and the slots follow, `SLOTS_PER_LINE` in each.
 const HEADER_LINE: u32 = 0;
@@ -20,28 +20,29 @@ pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
 }
 
 /// Looks up the slot for `hash` in the frontend's Maglev table, inlined for the fast path. Returns `None` if there is
-/// no table (`expected!` works like `?`).
+/// no table (`or_decline!` works like `?`).
 ///
 /// A table is stored in one of three ways: in an array of the default size, in a pool that small tables share, or in an
-/// array of another size.
+/// array of another size. The elements of an array are cache lines: a header line, and then lines of `SLOTS_PER_LINE`
+/// slots.
 #[inline(always)]
 pub(super) fn slot_inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
     if frontend.slots == DEFAULT_TABLE_SLOTS {
         let index = hash.slot(DEFAULT_TABLE_SLOTS);
-        let table = expected!(TABLES.get(frontend.id));
+        let table = or_decline!(TABLES.get(frontend.id));
         return Some(line::slot(
-            expected!(table.get(FIRST_SLOT_LINE + index / SLOTS_PER_LINE)),
+            or_decline!(table.get(FIRST_SLOT_LINE + index / SLOTS_PER_LINE)),
             index,
         ));
     }
 
     let index = hash.slot(frontend.slots);
     if let Some(pooled) = (Table { id: frontend.id, slots: frontend.slots }).pooled() {
-        return Some(expected!(pooled_entry(pooled, index)).slot);
+        return Some(or_decline!(pooled_entry(pooled, index)).slot);
     }
 
-    let table = expected!(TABLES_SIZED.get(frontend.id));
-    Some(line::slot(expected!(table.get(FIRST_SLOT_LINE + index / SLOTS_PER_LINE)), index))
+    let table = or_decline!(TABLES_SIZED.get(frontend.id));
+    Some(line::slot(or_decline!(table.get(FIRST_SLOT_LINE + index / SLOTS_PER_LINE)), index))
 }
 
 /// Selects among the local backends only.
@@ -98,11 +99,12 @@ extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
     let table = Table { id, slots };
     let hash = FlowHash::new(hash);
     if let Some(pooled) = table.pooled() {
-        let index = widened(hash.slot(pooled.local_count));
+        let index = opaque_index(hash.slot(pooled.local_count));
         return pooled.locals.get(index).map_or(0, |slot| slot.to_bits());
     }
 
-    // The table has an array of its own, whose header says where the list of local backends is.
+    // The table has an array of its own, whose elements are cache lines. The header line gives the layout: the number
+    // of local backends (`locals`), and the line where their list starts.
     match table.line(HEADER_LINE).map(|header_line| Geometry::of(line::header(header_line))) {
         Some(geometry) if geometry.locals != 0 => {
             table.word(geometry.locals_start(), hash.slot(geometry.locals))
@@ -134,7 +136,8 @@ extern "C" fn table_history(id: u32, slots: u32, hash: u64) -> u64 {
         Some(pooled) => {
             pooled_entry(pooled, index).map_or(0, |entry| u32::from_ne_bytes(entry.past.nodes))
         }
-        // The table has an array of its own, whose header says at which line the histories start.
+        // The table has an array of its own, whose elements are cache lines. The header line says at which line the
+        // histories start, one 32-bit word for each slot.
         None => {
             let start = table
                 .line(HEADER_LINE)
@@ -144,7 +147,7 @@ extern "C" fn table_history(id: u32, slots: u32, hash: u64) -> u64 {
         }
     };
 
-    // The table stores the history in four bytes. Widen each node index to 16 bits.
+    // `Past` is the stored form, of four bytes. Converting it to `History` widens each node index to 16 bits.
     let History([newest, second, third, oldest]) =
         Past { nodes: stored_history.to_ne_bytes() }.into();
     u64::from(newest) | u64::from(second) << 16 | u64::from(third) << 32 | u64::from(oldest) << 48
@@ -190,12 +193,12 @@ impl Table {
 
 #[inline(always)]
 fn pooled_entry(pooled: &PooledTable, index: u32) -> Option<&Entry> {
-    pooled.entry(widened(index))
+    pooled.entry(opaque_index(index))
 }
 
 /// Converts an array index to `usize`, and hides its origin from LLVM. That would otherwise check the bounds of the
 /// product from which the index is derived, which tells the verifier nothing about the index.
 #[inline(always)]
-fn widened(index: u32) -> usize {
+fn opaque_index(index: u32) -> usize {
     core::hint::black_box(index as usize)
 }

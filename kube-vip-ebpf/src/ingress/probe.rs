@@ -35,8 +35,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 /// Answers a peer's liveness probe without involving the agent, normally by rewriting the packet into a UDP reply.
 /// Returns `None` if the packet is not a valid request from a peer.
 ///
-/// A plain probe (`Question`) comes by UDP or in a TCP segment. A path probe has a foreign source address, so it names
-/// its sender in the payload.
+/// A plain probe (`Question`) comes by UDP or in a TCP segment. A path probe has a source address other than that of
+/// its sender, so it names its sender in the payload.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     const NANOS_PER_SECOND: u64 = 1_000_000_000;
@@ -49,7 +49,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ip = cursor.take::<F::Header>()?;
 
     // Agents send no options and no extension headers.
-    let ip_protocol = F::bare(ip)?;
+    let ip_protocol = F::protocol_if_no_options(ip)?;
     let is_tcp = ip_protocol == protocol::TCP;
 
     // TCP has its ports in the same place as UDP, so a UDP header serves to read both.
@@ -62,7 +62,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     let request = Message::read(*cursor.take::<[Word; WORDS]>()?)?;
     let own_address = F::destination(ip);
-    let claimed_length = F::length(ip);
+    let claimed_length = F::total_length(ip);
     let settings = SETTINGS.get(0)?;
     let clock = CLOCK.get(0)?;
 
@@ -70,7 +70,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         if request.kind != Kind::Question || request.digest != settings.digest {
             return None;
         }
-        // In a TCP probe, `age` holds the UDP port for the answer, or `SEND_SYN_ACK`.
+        // A TCP probe reuses the field `age` for the UDP port to which the answer goes, or for `SEND_SYN_ACK`.
         request_udp.src = (request.age as u16).to_be_bytes();
     }
 
@@ -89,9 +89,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         _ => return None,
     };
 
-    // Only peers get an answer. `LINKED` is a flag beside the node index.
+    // Only peers get an answer. The lookup adds the flag `LINKED` to the node index of a peer on our link, so remove
+    // it.
     let peer_index = maps::peer_at(&F::address(requester))? & !LINKED;
-    // The peer asks for a SYN-ACK that a firewall between the hosts sees, but that never arrives.
+    // The peer asks for a SYN-ACK that never reaches it. A stateful firewall between the hosts then treats the probe
+    // like a client's forwarded connection.
     if is_tcp && request.age == SEND_SYN_ACK {
         return Some(Verdict::done(
             syn_ack::send_undeliverable::<F>(packet).unwrap_or(Action::Drop),

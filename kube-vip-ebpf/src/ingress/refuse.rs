@@ -6,7 +6,7 @@ use kube_vip_common::settings::LIMITS_ERRORS;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::{Action, Verdict, closed, drop_flooded, is_for_other_host, reset, unreachable};
+use super::{Action, Verdict, closed, drop_for_other_host, is_for_other_host, reset, unreachable};
 use crate::family::Family;
 use crate::frame::Cursor;
 use crate::hook::Hook;
@@ -53,7 +53,7 @@ const DROPPED: u64 = 4;
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> u64 {
-    Verdict::done(answer::<F>(packet, refusal)).pack()
+    Verdict::done(reject::<F>(packet, refusal)).pack()
 }
 
 /// Takes a token from the bucket that limits ICMP errors, and returns whether one may be sent now. The limit prevents
@@ -74,7 +74,7 @@ fn take_error_token() -> bool {
 /// reason. The packet is dropped without an answer if it is for another host, cannot be answered, or exceeds the rate
 /// limit of ICMP errors.
 #[inline(always)]
-fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action {
+fn reject<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action {
     // The layout of `Refusal::pack`.
     const KIND_MASK: u64 = 0xff;
     const REASON_SHIFT: u32 = 8;
@@ -86,25 +86,26 @@ fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action
     let ctx = packet.context();
     let ethernet = Cursor::new(packet).peek::<EthHdr>();
     if ethernet.is_none_or(|ethernet| is_for_other_host(ctx, &ethernet)) {
-        return drop_flooded();
+        return drop_for_other_host();
     }
 
-    let answer = match refusal & KIND_MASK {
+    let outcome = match refusal & KIND_MASK {
         RESET => reset::answer::<F>(packet.reborrow()),
         UNREACHABLE if !take_error_token() => {
             count::reason(Reason::ErrorLimited);
             return Action::Drop;
         }
         UNREACHABLE => unreachable::answer::<F>(packet.reborrow(), NO_MTU),
+        // MTU errors are exempt from the rate limit, as in Linux.
         TOO_BIG => unreachable::answer::<F>(packet.reborrow(), (refusal >> MTU_SHIFT) as u16),
         DROPPED => Some(Action::Drop),
         // The remaining kind is `CLOSED`: the kernel sends the RST.
         _ => closed::answer::<F>(packet.reborrow()),
     };
 
-    match answer {
+    match outcome {
         Some(action) => {
-            count::numbered((refusal >> REASON_SHIFT) as u32 & REASON_MASK);
+            count::reason_by_index((refusal >> REASON_SHIFT) as u32 & REASON_MASK);
             action
         }
         None => {

@@ -25,7 +25,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let mut cursor = Cursor::new(&mut packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    let Payload::Protocol(protocol::TCP) = F::payload(ctx, ip, &mut cursor) else {
+    let Payload::Protocol(protocol::TCP) = F::skip_to_payload(ctx, ip, &mut cursor) else {
         return None;
     };
 
@@ -33,7 +33,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let tcp = *cursor.take::<TcpHdr>()?;
     let client = F::source(ip);
     let vip = F::destination(ip);
-    let claimed_length = F::length(ip);
+    let claimed_length = F::total_length(ip);
     // An RST is never answered, else two hosts could reset each other for ever.
     if tcp.rst() != 0 || !is_unicast(ethernet) || !F::is_answerable(client) {
         return None;

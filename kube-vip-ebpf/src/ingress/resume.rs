@@ -3,10 +3,10 @@
 
 use kube_vip_common::flow::UNTRANSLATED;
 
-use super::{Chosen, Verdict, deliver, forward, nat, netfilter, transport, unrouted, visit};
+use super::{BackendChoice, Verdict, deliver, forward, nat, netfilter, transport, unrouted, visit};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
-use crate::packet::{Packet, length};
+use crate::packet::{Packet, frame_length};
 use crate::{budget, maps, record};
 
 stage!(run[resume4, resume6, tc_resume4, tc_resume6] = chosen(handle));
@@ -18,7 +18,7 @@ const ONE_WAY_SECONDS: u32 = 2;
 /// all, it is delivered. Otherwise it goes to NAT, starts a new flow, or is forwarded to another host. Returns `None`
 /// if the headers cannot be parsed.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     /// This function has already looked for a NAT flow.
     const MAY_BE_TRANSLATED: bool = false;
 
@@ -32,34 +32,35 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
     // Ignore a local session if this host has no route to the client, because the VIP's owner may be able to answer.
     if !unrouted::lacks_route::<F>(ip)
-        && let Some(endpoint) = refresh_local_session::<F>(&flow)
+        && let Some(flow_record) = refresh_local_session::<F>(&flow)
     {
-        // If netfilter translates this flow, label the datagram with its backend. Conntrack may have forgotten it.
-        if endpoint.marks() & UNTRANSLATED != 0 {
-            netfilter::attach_label(ctx, ethernet, netfilter::label_of::<F>(&endpoint));
+        // `UNTRANSLATED` means that these programs leave the addresses to netfilter. Label the datagram with its
+        // backend. Conntrack may have forgotten it.
+        if flow_record.flags() & UNTRANSLATED != 0 {
+            netfilter::attach_label(ctx, ethernet, netfilter::label_of::<F>(&flow_record));
         }
 
-        let bytes = length(ctx, F::length(ip));
-        return Some(deliver::to_backend::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
+        let bytes = frame_length(ctx, F::total_length(ip));
+        return Some(deliver::to_backend::<F>(ctx, ip, transport, &flow_record, bytes, choice));
     }
 
     // Look for a live NAT flow. If a peer has sent the datagram, an entry here is only a replica of that peer's.
-    if !chosen.is_from_peer()
-        && F::translation(&flow).is_some_and(|entry| !nat::is_stale::<F>(entry, &transport))
+    if !choice.is_from_peer()
+        && F::nat_entry(&flow).is_some_and(|entry| !nat::is_stale::<F>(entry, &transport))
     {
         // The stage for this verdict looks up the NAT flow again, and translates the datagram.
-        return Some(Verdict::no_flow_record(chosen));
+        return Some(Verdict::try_nat_flow(choice));
     }
 
-    if chosen.is_handled_here() {
-        return Some(Verdict::open(chosen));
+    if choice.is_handled_here() {
+        return Some(Verdict::admit_flow(choice));
     }
 
-    // A host other than the slot's may have reported that it has this session.
-    if let Some(verdict) = visit::to_reporter::<F>(ctx, ethernet, ip, transport.ports, chosen) {
+    // A host other than the slot's may have reported that it has this session. The datagram then goes there.
+    if let Some(verdict) = visit::to_reporter::<F>(ctx, ethernet, ip, transport.ports, choice) {
         return Some(verdict);
     }
-    Some(forward::handle::<F>(ctx, ethernet, ip, chosen, MAY_BE_TRANSLATED))
+    Some(forward::handle::<F>(ctx, ethernet, ip, choice, MAY_BE_TRANSLATED))
 }
 
 /// Returns the backend of a datagram's UDP session on this host, or `None` if there is no session, or it has timed out
@@ -68,64 +69,67 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 /// An established session is refreshed. A half-open one becomes established once the backend has answered, or the
 /// client has kept sending for [`ONE_WAY_SECONDS`].
 #[inline(always)]
-fn refresh_local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+fn refresh_local_session<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
     let established = record::flow::<F>(flow);
     let is_established = established.is_some();
-    let mut endpoint = established.or_else(|| record::half::<F>(flow))?;
-    if !has_backend::<F>(flow, &endpoint) {
+    let mut flow_record = established.or_else(|| record::half_open::<F>(flow))?;
+    if !has_backend::<F>(flow, &flow_record) {
         return None;
     }
 
     let (client, _, ports) = F::tuple_parts(flow);
-    let reply = record::reply_tuple::<F>(client, ports, &endpoint);
+    let reply = record::reply_tuple::<F>(client, ports, &flow_record);
     let now = maps::clock();
 
+    // An established record's timestamp is the time of its last datagram.
     if is_established {
-        let last_reply = maps::read(F::replies(), &reply, F::Endpoint::seen)?;
-        if deliver::has_udp_timed_out(now, endpoint.seen())
+        let last_reply = maps::read(F::replies(), &reply, F::FlowRecord::timestamp)?;
+        if deliver::has_udp_timed_out(now, flow_record.timestamp())
             && deliver::has_udp_timed_out(now, last_reply)
         {
             return None;
         }
-        maps::change(F::flows(), flow, |flow_record| record::touch(flow_record, now));
-        return Some(endpoint);
+        maps::change(F::flows(), flow, |stored| record::touch(stored, now));
+        return Some(flow_record);
     }
 
-    // The session is half-open, and has timed out if both directions are idle. A start time of 0 is unknown.
-    let reply_record = maps::in_place(F::half(), &reply)?;
-    let start_time = endpoint.seen();
+    // The session is half-open, so its record's timestamp is the start time, or 0 if that is unknown. It has timed out
+    // if both directions are idle.
+    let reply_record = maps::get(F::half_open_table(), &reply)?;
+    let start_time = flow_record.timestamp();
     if start_time != 0
         && deliver::has_udp_timed_out(now, start_time)
-        && deliver::has_udp_timed_out(now, reply_record.seen())
+        && deliver::has_udp_timed_out(now, reply_record.timestamp())
     {
         return None;
     }
 
-    // `answer` is not 0 once the backend has replied. The table of established flows must also have room.
+    // `expected_ack` is not 0 once the backend has replied. An unknown start time counts as long ago. The table of
+    // established flows must also have room.
     let is_confirmed =
-        reply_record.answer() != 0 || now.wrapping_sub(start_time) >= ONE_WAY_SECONDS;
-    if is_confirmed && budget::spend_confirmed(F::FLOW_GROUP) {
+        reply_record.expected_ack() != 0 || now.wrapping_sub(start_time) >= ONE_WAY_SECONDS;
+    if is_confirmed && budget::reserve_established_entry(F::FLOW_GROUP) {
         // The datagram is delivered even if the insert fails.
-        record::confirm::<F>(flow, &mut endpoint, &reply, Some(reply_record));
+        record::confirm::<F>(flow, &mut flow_record, &reply, Some(reply_record));
     }
-    Some(endpoint)
+    Some(flow_record)
 }
 
-/// Whether the backend in a UDP flow's record, `endpoint`, can still take its datagrams.
+/// Whether the backend in the `flow_record` of a UDP flow can still take its datagrams.
 #[inline(always)]
-fn has_backend<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
+fn has_backend<F: Family>(flow: &F::Tuple, flow_record: &F::FlowRecord) -> bool {
     // For a flow that netfilter translates, a label of 0 means that the backend is out of service.
-    if endpoint.marks() & UNTRANSLATED != 0 {
-        return netfilter::label_of::<F>(endpoint) != 0;
+    if flow_record.flags() & UNTRANSLATED != 0 {
+        return netfilter::label_of::<F>(flow_record) != 0;
     }
-    deliver::is_in_service::<F>(endpoint) || is_left_to_kernel::<F>(flow, endpoint)
+    deliver::is_in_service::<F>(flow_record) || is_left_to_kernel::<F>(flow, flow_record)
 }
 
 /// Whether the flow's record leaves its destination unchanged, as it does for a service proxy such as kube-proxy.
 /// Conntrack then knows the flow's Pod, so the flow continues even when that proxy gets no more new ones.
 #[inline(always)]
-fn is_left_to_kernel<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
+fn is_left_to_kernel<F: Family>(flow: &F::Tuple, flow_record: &F::FlowRecord) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
-    let (address, port, _) = F::parts(endpoint);
+    let (address, port, _) = F::record_parts(flow_record);
     address == vip && port == ports.destination
 }

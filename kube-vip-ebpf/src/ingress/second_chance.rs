@@ -15,11 +15,11 @@ use network_types::eth::EthHdr;
 
 use super::forward::{Target, is_address_of};
 use super::{
-    Action, Chosen, FIRST_POSITION, Refusal, TunnelTarget, Verdict, balance, drop_flooded, forward,
-    is_for_other_host, is_unicast, pick, swap_macs, transport,
+    Action, BackendChoice, FIRST_ATTEMPT, Refusal, TunnelTarget, Verdict, balance,
+    drop_for_other_host, forward, is_for_other_host, is_unicast, pick, swap_macs, transport,
 };
 use crate::family::{Family, Ports, V4, V6};
-use crate::frame::numbers;
+use crate::frame::address_words;
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
 use crate::packet::Packet;
@@ -33,61 +33,67 @@ pub(super) const NO_NODE: u16 = 0;
 /// Rank of a sender that is not a peer.
 pub(super) const NO_RANK: u32 = u32::MAX;
 
-/// The position of a segment that goes back to its sender, which may then try one more host. A sender that only
-/// routes it lowers the position by one, which still allows no second return.
+/// The attempt number of a segment that goes back to its sender, which may then try one more host. A sender that only
+/// routes it lowers that number by one, which still allows no second return.
 pub(super) const RETURNED: u8 = mark::LAST - 1;
 
 /// Handles a packet whose connection this host does not know, because the Maglev table may have changed. It tries
 /// another host that may have the connection, then the peer that sent the packet, and otherwise refuses it. Returns
 /// `None` if the headers cannot be parsed.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
     let ports = transport.ports;
     // A SYN, an SCTP INIT or any datagram may begin a flow.
-    let begins = transport.may_begin_flow();
+    let may_be_new = transport.may_begin_flow();
 
-    if let Some(verdict) = forward_to_next::<F>(ctx, ethernet, ip, ports, chosen, begins) {
+    // Try another host first. Only an existing connection then returns to the sender, which may have its record.
+    if let Some(verdict) = forward_to_next::<F>(ctx, ethernet, ip, ports, choice, may_be_new) {
         return Some(verdict);
     }
-    if !begins && let Some(verdict) = return_to_sender::<F>(ctx, ethernet, ip, chosen) {
+    if !may_be_new && let Some(verdict) = return_to_sender::<F>(ctx, ethernet, ip, choice) {
         return Some(verdict);
     }
 
     // No host is left to try.
-    let refusal = if begins || is_settling::<F>(ip, ports) {
-        // A retransmission may succeed, whereas a reset is final. A new flow gets here only while hosts' tables differ.
+    let refusal = if may_be_new || is_settling::<F>(ip, ports) {
+        // A retransmission may succeed, whereas a reset is final. `is_settling` covers the moments after a table
+        // change, a failover or an upgrade. A new flow gets here only while hosts' tables differ.
         Refusal::Dropped(Reason::Unsettled)
-    } else if !chosen.is_from_peer() {
+    } else if !choice.is_from_peer() {
         Refusal::Reset(Reason::NoFlowReset)
-    } else if chosen.is_second_chance() && abandoned::may_be_restarting() {
-        // This host's agent is away, so its tables may lack the host that the sender would try next.
+    } else if choice.is_second_chance() && abandoned::may_be_restarting() {
+        // Another host has already searched for the connection. This host's agent is away, so its tables may lack the
+        // host that the sender would try next.
         Refusal::Dropped(Reason::Unsettled)
     } else {
-        // A forwarded frame does not show the route to the client, so the kernel must send the RST.
+        // A forwarded frame does not show the route to the client, so the segment is delivered to a closed port, and
+        // the kernel sends the RST.
         Refusal::Closed(Reason::NoFlowReset)
     };
-    Some(chosen.refuse(refusal))
+    Some(choice.refuse(refusal))
 }
 
 /// Sends a segment of an unknown connection back to the peer that has forwarded it. Either host may have missed a table
 /// change, so the sender may have the connection or know its host.
 ///
-/// Returns `None` if no peer has sent the segment to this host, if it has been passed on more than once since its first
-/// forwarding (`position` counts that), or while an upgrade is copying flow records.
+/// Returns `None` if the segment must not be sent back.
 #[inline(always)]
 fn return_to_sender<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
-    chosen: Chosen,
+    choice: BackendChoice,
 ) -> Option<Verdict> {
-    if chosen.position? > 1 || maps::takes_over() || is_for_other_host(ctx, ethernet) {
+    // `attempt` is `None` if no peer has sent the segment, and otherwise counts from 0 how often it was passed on.
+    // During an upgrade, the connection's record may still appear here.
+    if choice.attempt? > 1 || maps::is_upgrade_copying_flows() || is_for_other_host(ctx, ethernet) {
         return None;
     }
 
     let sender = maps::peer(ethernet.src_addr)? as u16;
+    // `RETURNED` is the attempt number that lets the sender try one more host.
     let verdict = send_back::<F>(ctx, ethernet, ip, sender, RETURNED)?;
     count::reason(Reason::SecondChance);
     Some(verdict)
@@ -106,7 +112,7 @@ fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
 
     has_unsettled_table
         || vip.is_some_and(ownership::awaits_replication)
-        || maps::takes_over()
+        || maps::is_upgrade_copying_flows()
         || maps::is_cut_off()
 }
 
@@ -114,29 +120,30 @@ fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
 /// connection as its own (`stray_node`), or else the next of the Maglev slot's current and previous hosts. Returns
 /// `None` if there is no candidate.
 ///
-/// `begins` says that the packet may start a new flow. Hosts are tried in the order of their rank, which all agree on,
-/// and the `position` in the TTL mark counts the attempts.
+/// `may_be_new` says that the packet may start a new flow. All hosts try the candidates in the same order, in which
+/// each host has a rank. Peers count their attempts to forward a packet in a reserved range of TTLs, the TTL mark.
 #[inline(always)]
 fn forward_to_next<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
     ports: Ports,
-    chosen: Chosen,
-    begins: bool,
+    choice: BackendChoice,
+    may_be_new: bool,
 ) -> Option<Verdict> {
     // New flows ignore reports and previous hosts.
-    let stray_node = if begins { NO_NODE } else { reporter::<F>(ip, ports) };
+    let stray_node = if may_be_new { NO_NODE } else { reporter::<F>(ip, ports) };
     // Without a report or a history, a local slot has no other candidate.
-    if stray_node == NO_NODE && chosen.slot.node() == THIS_NODE && !chosen.slot.has_history() {
+    if stray_node == NO_NODE && choice.slot.node() == THIS_NODE && !choice.slot.has_history() {
         return None;
     }
     // During an upgrade the flow may be local but not yet copied, and another host would reset it.
-    if stray_node == NO_NODE && !begins && maps::takes_over() {
+    if stray_node == NO_NODE && !may_be_new && maps::is_upgrade_copying_flows() {
         return None;
     }
+    // A switch may flood a frame to all hosts. Only the host that it is addressed to may forward it.
     if is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::done(drop_flooded()));
+        return Some(Verdict::done(drop_for_other_host()));
     }
 
     // Compare by rank, because one peer may have two `NODES` entries with different paths.
@@ -148,12 +155,13 @@ fn forward_to_next<F: Family>(
     let candidate_rank =
         |node: u16| reachable_rank::<F>(ip, node).filter(|rank| *rank != sender_rank);
 
-    // A packet directly from a client has no TTL mark yet, and gets its initial position.
-    let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
+    // A packet directly from a client has no TTL mark yet, and gets its initial attempt number from `mark::entry`.
+    let attempt = choice.attempt.unwrap_or(mark::entry(F::ttl(ip)));
     let stray_node = if candidate_rank(stray_node).is_some() { stray_node } else { NO_NODE };
 
-    // Prefer the host that has reported the connection, and otherwise take the next of the slot's hosts.
-    let (node, position) = match history::to_reporter(position, stray_node) {
+    // Prefer the host that has reported the connection, and otherwise take the next of the slot's hosts. Both ways
+    // yield the next attempt number too.
+    let (node, attempt) = match history::to_reporter(attempt, stray_node) {
         Some(next) => {
             count::reason(Reason::StrayLed);
             next
@@ -161,18 +169,19 @@ fn forward_to_next<F: Family>(
         None => {
             let frontend = maps::frontend(F::frontend_key(F::destination(ip), ports))?;
             let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
-            let history = if begins { History::default() } else { pick::history(frontend, hash) };
+            let history =
+                if may_be_new { History::default() } else { pick::history(frontend, hash) };
             let own_rank = NODES.get(THIS_NODE.into())?.rank;
             // Take the hashed slot's host even if session affinity overrides it, because the client may have opened
             // connections there.
             let slot_node = pick::node(frontend, hash);
 
-            let next = match history.next(position, own_rank, slot_node, candidate_rank) {
+            let next = match history.next(attempt, own_rank, slot_node, candidate_rank) {
                 Some(next) => next,
                 // The slot's host is no candidate because it has sent this new flow. Its table differs, so it may still
                 // have a backend, and gets the packet back once.
-                None if begins
-                    && position == FIRST_POSITION
+                None if may_be_new
+                    && attempt == FIRST_ATTEMPT
                     && hop_and_rank::<F>(ip, slot_node).is_some() =>
                 {
                     (slot_node, mark::LAST)
@@ -184,29 +193,32 @@ fn forward_to_next<F: Family>(
         }
     };
 
-    // A host that does not know the VIP routes packets back to its owner, which lowers the TTL and so the position. The
-    // owner must correct that.
-    let may_be_routed = chosen.is_from_peer() && is_owner::<F>(ip);
-    let position = skip_position(position.into(), sender_rank, node.into(), may_be_routed.into());
-    send_to_peer::<F>(ctx, ethernet, ip, node, position as u8)
+    // A host that does not know the VIP routes packets back to its owner, which lowers the TTL and so the attempt
+    // number. `skip_position` lets the owner correct that.
+    let may_be_routed = choice.is_from_peer() && is_owner::<F>(ip);
+    let attempt = skip_position(attempt.into(), sender_rank, node.into(), may_be_routed.into());
+    send_to_peer::<F>(ctx, ethernet, ip, node, attempt as u8)
 }
 
-/// Returns the attempt number `position`, plus one if the step from this host to `node`, in the cyclic order of ranks,
-/// passes over the sender of a packet that `may_be_routed`.
+/// Returns the attempt number with which this host forwards a packet to `node`: `attempt`, or one more.
 ///
-/// The number is kept in the TTL. A host that does not know the VIP routes the packet back to the owner, which lowers
-/// it by one. The owner makes up for that, or it would alternate between two such hosts forever.
+/// Hosts are tried in a cyclic order, in which each has a rank. One is added if the packet `may_be_routed` and its
+/// sender lies between this host and `node` in that order.
+///
+/// The reason is that the number is kept in the TTL. A host that does not know the VIP routes the packet back to the
+/// owner, and so lowers the number by one. Without the correction, the packet could visit two such hosts in turn
+/// forever.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn skip_position(position: u32, sender_rank: u32, node: u32, may_be_routed: u32) -> u32 {
+extern "C" fn skip_position(attempt: u32, sender_rank: u32, node: u32, may_be_routed: u32) -> u32 {
     let (Some(here), Some(next)) = (NODES.get(THIS_NODE.into()), NODES.get(node)) else {
-        return position;
+        return attempt;
     };
 
     // Ranks form a cycle, so compare the distances from this host.
     let skips_sender =
         history::distance(here.rank, sender_rank) < history::distance(here.rank, next.rank);
-    position + u32::from(may_be_routed != 0 && skips_sender)
+    attempt + u32::from(may_be_routed != 0 && skips_sender)
 }
 
 /// Whether this host owns the VIP to which the packet is addressed.
@@ -215,15 +227,15 @@ pub(super) fn is_owner<F: Family>(ip: &F::Header) -> bool {
     maps::vip(&F::address(F::destination(ip))).is_some_and(|vip| vip.owner == THIS_NODE.into())
 }
 
-/// Forwards the packet to the peer `node`, directly or through a tunnel, with `position` as the attempt number in its
-/// TTL mark. Returns `None` if there is no path.
+/// Forwards the packet to the peer `node`, directly on the link or through a tunnel. It gets a reserved TTL that
+/// encodes `attempt`, the count of forwarding attempts. Returns `None` if there is no path.
 #[inline(always)]
 pub(super) fn send_to_peer<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
     node: u16,
-    position: u8,
+    attempt: u8,
 ) -> Option<Verdict> {
     // The client is on a secondary interface that only this host is known to reach, so no peer has its flows.
     if ctx.is_from_side_device() {
@@ -232,32 +244,34 @@ pub(super) fn send_to_peer<F: Family>(
 
     let (hop, _) = hop_and_rank::<F>(ip, node)?;
     Some(match hop.way {
-        LINK => forward::over_link::<F>(ctx, ethernet, ip, hop, position),
-        _ => Verdict::tunnel(TunnelTarget { target: Target::via(node, Slot::NONE), position }),
+        LINK => forward::over_link::<F>(ctx, ethernet, ip, hop, attempt),
+        // The packet is for a node, not for a backend, so it has no slot.
+        _ => Verdict::tunnel(TunnelTarget { target: Target::via(node, Slot::NONE), attempt }),
     })
 }
 
-/// Returns the packet to the peer `sender`, with `position` as the attempt number in its TTL mark. On a shared link, it
-/// goes back the way it came; otherwise it is forwarded by [`send_to_peer`].
+/// Returns the packet to the peer `sender`. It gets a reserved TTL that encodes `attempt`, the count of forwarding
+/// attempts. On a shared link, it goes back the way it came; otherwise it is forwarded by [`send_to_peer`].
 #[inline(always)]
 pub(super) fn send_back<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
     sender: u16,
-    position: u8,
+    attempt: u8,
 ) -> Option<Verdict> {
+    // The frame came over the link, and that is also how this host reaches the sender (`LINK`).
     let shares_link = is_unicast(ethernet)
         && !is_tunnelled(&ethernet.src_addr)
         && hop_and_rank::<F>(ip, sender).is_some_and(|(hop, _)| hop.way == LINK);
     if !shares_link {
-        return send_to_peer::<F>(ctx, ethernet, ip, sender, position);
+        return send_to_peer::<F>(ctx, ethernet, ip, sender, attempt);
     }
 
     // Do not use the configured next hop: it may be on another link, where the sender's reverse path filter would
     // reject the client's address.
     swap_macs(ethernet);
-    F::set_ttl(ctx, ip, mark::ttl(position));
+    F::set_ttl(ctx, ip, mark::ttl(attempt));
     Some(Verdict::done(Action::Transmit))
 }
 
@@ -266,7 +280,7 @@ pub(super) fn send_back<F: Family>(
 #[inline(always)]
 pub(super) fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    maps::in_place(F::strays(), &flow).map_or(NO_NODE, |report| report.node as u16)
+    maps::get(F::strays(), &flow).map_or(NO_NODE, |report| report.node as u16)
 }
 
 /// A node's next hop and rank. `None` if it is unreachable or needs NAT, as the client's own host does.
@@ -290,7 +304,7 @@ fn hop_for_client<F: Family>(client: F::Bytes, node: u16) -> Option<(&'static Ho
 /// without NAT. The check runs in a global function, so that it is verified once and not for each candidate.
 #[inline(always)]
 pub(super) fn reachable_rank<F: Family>(ip: &F::Header, node: u16) -> Option<u32> {
-    let [high, low] = numbers(&F::address(F::source(ip)).octets);
+    let [high, low] = address_words(&F::address(F::source(ip)).octets);
     let rank = if F::IS_V4 { rank4(low, node.into()) } else { rank6(high, low, node.into()) };
     (rank != NO_RANK).then_some(rank)
 }

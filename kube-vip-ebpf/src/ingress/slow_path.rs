@@ -34,7 +34,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, fragment_flag: &mut u64
         return Verdict::done(Action::Next);
     };
 
-    let payload = F::payload(ctx, ip, &mut cursor);
+    let payload = F::skip_to_payload(ctx, ip, &mut cursor);
     match payload {
         Payload::LaterFragment => return Verdict::LATER_FRAGMENT,
         Payload::Protocol(protocol)
@@ -52,8 +52,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, fragment_flag: &mut u64
 
     match payload.protocol() {
         Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) => {
-            Verdict::located(TransportOffset::of::<F>(protocol, &cursor, ctx))
+            Verdict::select_backend(TransportOffset::of::<F>(protocol, &cursor, ctx))
         }
-        _ => Verdict::UNBALANCED,
+        _ => Verdict::NO_FRONTEND,
     }
 }

@@ -43,9 +43,9 @@ macro_rules! global {
     };
 }
 
-/// Declares `$name::<F>(packet, word)`, which runs a function that takes and returns packed values (`raw`), or one
-/// that takes a [`Chosen`](super::Chosen) and drops the packet unless it returns a verdict (`chosen`). The flag of a
-/// first fragment passes through.
+/// Declares `$name::<F>(packet, word)`, which runs a function that takes and returns packed values (`raw`), or one that
+/// takes a [`BackendChoice`](super::BackendChoice) and drops the packet unless it returns a verdict (`chosen`). The
+/// flag of a first fragment passes through.
 macro_rules! stage {
     ($name:ident[$xdp4:ident, $xdp6:ident, $tc4:ident, $tc6:ident] = $kind:ident($function:ident)) => {
         /// Runs this stage as a global function.
@@ -69,7 +69,7 @@ macro_rules! stage {
         $function($packet, $word)
     };
     (@chosen $function:expr, $packet:ident, $word:ident) => {
-        $function($packet, $crate::ingress::Chosen::unpack($word))
+        $function($packet, $crate::ingress::BackendChoice::unpack($word))
             .unwrap_or($crate::ingress::Verdict::done($crate::ingress::Action::Drop))
             .pack()
     };

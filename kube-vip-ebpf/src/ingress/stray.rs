@@ -4,10 +4,10 @@
 use kube_vip_common::stats::Reason;
 
 use super::transport::{self, Transport};
-use super::{Action, Chosen, Verdict, deliver};
+use super::{Action, BackendChoice, Verdict, deliver};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
-use crate::packet::{Packet, length};
+use crate::packet::{Packet, frame_length};
 use crate::{budget, count, maps, record};
 
 stage!(run[stray4, stray6, tc_stray4, tc_stray6] = chosen(handle));
@@ -15,25 +15,30 @@ stage!(run[stray4, stray6, tc_stray4, tc_stray6] = chosen(handle));
 /// Delivers a segment of a half-open connection. The handshake's last ACK also makes the flow established. For any
 /// other packet, the verdict says that its connection is unknown. Returns `None` if the headers cannot be parsed.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
     let (_, ip, transport) = transport::headers::<F>(packet)?;
+    // A packet that starts a flow gets here only to be forwarded to another host, which a later stage does.
     if transport.may_begin_flow() {
-        return Some(Verdict::unknown(chosen));
+        return Some(Verdict::unknown_connection(choice));
     }
 
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
+    // If the half-open record was lost, try to rebuild it from the backend that the Maglev table selects.
     let recorded = record::half_open_flow::<F>(&flow);
-    let Some(mut endpoint) = recorded.or_else(|| recover_handshake::<F>(&flow, &transport, chosen))
+    let Some(mut flow_record) =
+        recorded.or_else(|| recover_handshake::<F>(&flow, &transport, choice))
     else {
-        return Some(Verdict::unknown(chosen));
+        return Some(Verdict::unknown_connection(choice));
     };
-    if let Err(verdict) = promote_or_admit::<F>(&flow, &mut endpoint, &transport, chosen) {
+    // `Err` is no failure: it holds the verdict for a packet that is not delivered here.
+    if let Err(verdict) = promote_if_acknowledged::<F>(&flow, &mut flow_record, &transport, choice)
+    {
         return Some(verdict);
     }
 
-    let bytes = length(ctx, F::length(ip));
-    Some(deliver::to_backend::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
+    let bytes = frame_length(ctx, F::total_length(ip));
+    Some(deliver::to_backend::<F>(ctx, ip, transport, &flow_record, bytes, choice))
 }
 
 /// Rebuilds the record of a handshake that the IPv4 flow cache has lost to a race or a flood. Returns a record for the
@@ -42,18 +47,18 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 fn recover_handshake<F: Family>(
     flow: &F::Tuple,
     transport: &Transport<'_>,
-    chosen: Chosen,
-) -> Option<F::Endpoint> {
+    choice: BackendChoice,
+) -> Option<F::FlowRecord> {
     if !F::IS_V4 || transport.ack_number == 0 {
         return None;
     }
 
-    let id = chosen.slot.backend();
+    let id = choice.slot.backend();
     let backend = maps::BACKENDS.get(id)?;
-    let endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
+    let flow_record = F::new_record(F::bytes(&backend.address), backend.port, id);
 
-    let reply_record = record::half_open_reply::<F>(flow, &endpoint)?;
-    (reply_record.answer() == transport.ack_number).then_some(endpoint)
+    let reply_record = record::half_open_reply::<F>(flow, &flow_record)?;
+    (reply_record.expected_ack() == transport.ack_number).then_some(flow_record)
 }
 
 /// Makes a half-open flow established if the packet acknowledges the backend's sequence number, which a spoofing client
@@ -63,35 +68,36 @@ fn recover_handshake<F: Family>(
 /// is always delivered: the client sends it before retrying when the backend mistook its SYN for an old connection's
 /// (RFC 9293 §3.10.7.3).
 #[inline(always)]
-fn promote_or_admit<F: Family>(
+fn promote_if_acknowledged<F: Family>(
     flow: &F::Tuple,
-    endpoint: &mut F::Endpoint,
+    flow_record: &mut F::FlowRecord,
     transport: &Transport<'_>,
-    chosen: Chosen,
+    choice: BackendChoice,
 ) -> Result<(), Verdict> {
     let (client, _, ports) = F::tuple_parts(flow);
-    let reply = record::reply_tuple::<F>(client, ports, endpoint);
-    let reply_record = maps::in_place(F::half(), &reply);
+    let reply = record::reply_tuple::<F>(client, ports, flow_record);
+    let reply_record = maps::get(F::half_open_table(), &reply);
     // This number and the packet's are both 0 if absent.
-    let expected_ack = reply_record.map_or(0, F::Endpoint::answer);
+    let expected_ack = reply_record.map_or(0, F::FlowRecord::expected_ack);
 
     // During an upgrade, the expected number may not have been copied from the old maps yet, so any number is accepted.
-    let is_uncopied = expected_ack == 0 && maps::takes_over();
+    let is_uncopied = expected_ack == 0 && maps::is_upgrade_copying_flows();
     let is_bare_reset = transport.tcp_flags.rst && !transport.tcp_flags.ack;
     let is_confirmed =
         transport.ack_number != 0 && (transport.ack_number == expected_ack || is_uncopied);
 
     if is_confirmed {
         // The table of established flows may have no room until the agent enlarges it.
-        if !budget::spend_confirmed(F::FLOW_GROUP) {
+        if !budget::reserve_established_entry(F::FLOW_GROUP) {
             count::reason(Reason::FlowTableGrowing);
             return Err(Verdict::done(Action::Drop));
         }
-        if !record::confirm::<F>(flow, endpoint, &reply, reply_record) {
+        if !record::confirm::<F>(flow, flow_record, &reply, reply_record) {
             count::reason(Reason::FlowTableFull);
         }
-    } else if !is_bare_reset && chosen.may_be_elsewhere() {
-        return Err(Verdict::unknown(chosen));
+    } else if !is_bare_reset && choice.may_be_elsewhere() {
+        // Later stages look for the connection on other hosts.
+        return Err(Verdict::unknown_connection(choice));
     }
     Ok(())
 }

@@ -15,26 +15,27 @@ use crate::hook::Hook;
 use crate::packet::Packet;
 
 /// Five words of header, SYN and ACK, and the largest window (RFC 9293 §3.1).
-const SYN_ACK: Word = [5 << 4, 0x12, 0xff, 0xff];
+const OFFSET_FLAGS_AND_WINDOW: Word = [5 << 4, 0x12, 0xff, 0xff];
 
 /// The sequence numbers that the SYN and its message take up.
-const ACKNOWLEDGED: u32 = 1 + WORDS as u32 * 4;
+const SYN_AND_PAYLOAD_LENGTH: u32 = 1 + WORDS as u32 * 4;
 
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
 const MIN_FRAME: usize = 60;
 
 /// Turns the SYN of a peer's probe into a SYN-ACK that leaves this host but never reaches the peer. A stateful firewall
-/// thus sees what it sees of a client's forwarded connection, whose replies bypass the peer. The SYN-ACK has the SYN's
-/// sequence number, so that the peer can acknowledge it.
+/// then treats the probe like a client's forwarded connection, whose replies bypass the peer too.
+///
+/// The SYN-ACK has the SYN's sequence number, so that the peer can acknowledge it without seeing it.
 #[inline(always)]
 pub(super) fn send_undeliverable<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;
-    let claimed_length = F::length(cursor.take::<F::Header>()?);
+    let request_ip_length = F::total_length(cursor.take::<F::Header>()?);
 
     let frame_length = size_of::<EthHdr>() + size_of::<F::Header>() + size_of::<TcpHdr>();
-    packet.resize_for_reply(claimed_length, frame_length.max(MIN_FRAME) as u64)?;
+    packet.resize_for_reply(request_ip_length, frame_length.max(MIN_FRAME) as u64)?;
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
@@ -58,7 +59,8 @@ pub(super) fn send_undeliverable<F: Family>(packet: &mut Packet<'_, impl Hook>) 
     Some(Action::Transmit)
 }
 
-/// Rewrites the TCP `header` of a probe's SYN into that of its SYN-ACK, which keeps the SYN's sequence number.
+/// Rewrites the TCP `header` of a probe's SYN into that of its SYN-ACK, which keeps the SYN's sequence number. The peer
+/// never sees the SYN-ACK, and can thus still acknowledge it.
 #[inline(always)]
 fn rewrite_tcp_header(header: &mut [Word; 5], pseudo_header: Sum) {
     /// The index of the word with the checksum and the urgent pointer.
@@ -66,8 +68,9 @@ fn rewrite_tcp_header(header: &mut [Word; 5], pseudo_header: Sum) {
 
     let [[source_high, source_low, destination_high, destination_low], sequence, ..] = *header;
     let swapped_ports = [destination_high, destination_low, source_high, source_low];
-    let acknowledgement = u32::from_be_bytes(sequence).wrapping_add(ACKNOWLEDGED);
-    *header = [swapped_ports, sequence, acknowledgement.to_be_bytes(), SYN_ACK, [0; 4]];
+    let acknowledgement = u32::from_be_bytes(sequence).wrapping_add(SYN_AND_PAYLOAD_LENGTH);
+    *header =
+        [swapped_ports, sequence, acknowledgement.to_be_bytes(), OFFSET_FLAGS_AND_WINDOW, [0; 4]];
 
     let mut sum = pseudo_header;
     for word in *header {

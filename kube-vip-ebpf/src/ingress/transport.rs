@@ -6,14 +6,15 @@ use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 use network_types::udp::UdpHdr;
 
-use crate::family::{Family, Ports, protocol, sequence};
-use crate::frame::{Both, Cursor, Word};
+use crate::family::{Family, Ports, encode_sequence, protocol};
+use crate::frame::{Cursor, HeaderPair, Word};
 use crate::hook::{ChecksumChange, Hook};
 use crate::packet::Packet;
 use crate::plain;
 
 /// The common header of SCTP (RFC 9260 §3.1): ports, verification tag, checksum.
-type Sctp = Both<Both<[u8; 2], [u8; 2]>, Both<Word, Both<[u8; 2], [u8; 2]>>>;
+type Sctp =
+    HeaderPair<HeaderPair<[u8; 2], [u8; 2]>, HeaderPair<Word, HeaderPair<[u8; 2], [u8; 2]>>>;
 
 /// Type of the chunk that begins an association (RFC 9260 §3.3.2).
 const INIT: u8 = 1;
@@ -39,7 +40,7 @@ pub(super) type Headers<'a, F> = (&'a mut EthHdr, &'a mut <F as Family>::Header,
 
 /// Reads a TCP segment's SYN, ACK, FIN and RST flags.
 #[inline(always)]
-pub(crate) fn signs(tcp: &TcpHdr) -> TcpFlags {
+pub(crate) fn read_tcp_flags(tcp: &TcpHdr) -> TcpFlags {
     TcpFlags { syn: tcp.syn() != 0, ack: tcp.ack() != 0, fin: tcp.fin() != 0, rst: tcp.rst() != 0 }
 }
 
@@ -53,20 +54,25 @@ pub(super) fn headers<'a, F: Family>(
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
 
-    let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
+    let protocol = F::skip_to_payload(ctx, ip, &mut cursor).protocol()?;
     let transport = parse(&mut cursor, protocol)?;
     Some((ethernet, ip, transport))
 }
 
 /// Parses the transport header at the cursor; `None` if it is truncated. Any protocol but TCP and SCTP is read as UDP.
+///
+/// The checksum is not examined here, so it is assumed that it may be partial (offloaded).
 #[inline(always)]
 pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transport<'a>> {
     if protocol == protocol::TCP {
         let tcp = cursor.take::<TcpHdr>()?;
-        let signs = signs(tcp);
-        let opens = signs.syn && !signs.ack && !signs.rst;
-        let ack_number =
-            if signs.ack && !signs.syn { sequence(u32::from_be_bytes(tcp.ack_seq)) } else { 0 };
+        let tcp_flags = read_tcp_flags(tcp);
+        let opens = tcp_flags.syn && !tcp_flags.ack && !tcp_flags.rst;
+        let ack_number = if tcp_flags.ack && !tcp_flags.syn {
+            encode_sequence(u32::from_be_bytes(tcp.ack_seq))
+        } else {
+            0
+        };
 
         let TcpHdr { source, dest, check, .. } = tcp;
         Some(Transport {
@@ -76,15 +82,17 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             check,
             may_be_partial: true,
             opens_connection: opens,
-            tcp_flags: signs,
+            tcp_flags,
             ack_number,
         })
     } else if protocol == protocol::SCTP {
-        // The common header has the ports, the verification tag and the checksum. The first chunk's type follows it.
-        // The tag plays the role of TCP's acknowledgement number.
-        let Both(Both(source, destination), Both(tag, Both(check, _))) = cursor.take::<Sctp>()?;
+        // The common header has the ports, the verification tag and the checksum. The pattern takes the first half of
+        // that checksum. The first chunk's type follows the header. The tag plays the role of TCP's acknowledgement
+        // number.
+        let HeaderPair(HeaderPair(source, destination), HeaderPair(tag, HeaderPair(check, _))) =
+            cursor.take::<Sctp>()?;
         let opens = cursor.peek::<u8>() == Some(INIT);
-        let ack_number = sequence(u32::from_be_bytes(*tag));
+        let ack_number = encode_sequence(u32::from_be_bytes(*tag));
         let ports = ports(*source, *destination, protocol);
 
         Some(Transport {
@@ -155,7 +163,7 @@ impl<'a> Transport<'a> {
 
     /// Whether the protocol is connection-oriented.
     #[inline(always)]
-    pub(super) fn has_connections(&self) -> bool {
+    pub(super) fn is_connection_oriented(&self) -> bool {
         self.is_tcp() || self.is_sctp()
     }
 
@@ -238,7 +246,8 @@ impl<'a> Transport<'a> {
         let is_udp = !self.is_tcp();
         // A zero UDP checksum means "none" (RFC 768) and must stay zero.
         if is_udp && u16::from_ne_bytes(*self.check) == 0 {
-            // No checksum cancels out the new ports, so the kernel's sum of the whole packet changes.
+            // Without a checksum, nothing offsets the new ports in the kernel's sum of the whole packet (`skb->csum`).
+            // The code that rewrites the IP header accounts for the addresses.
             ctx.update_packet_sum(ports);
         } else {
             let may_be_partial = self.may_be_partial;

@@ -35,8 +35,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         return Verdict::done(Action::Next);
     };
 
-    let Some(vip) = maps::vip(&F::address(F::destination(ip))) else {
-        // A false positive of the filter.
+    let Some(address_entry) = maps::vip(&F::address(F::destination(ip))) else {
+        // The bitmap that preselects our addresses has false positives.
         return Verdict::done(Action::Next);
     };
     if is_for_other_host(ctx, ethernet) {
@@ -45,7 +45,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
 
     // Look at the ports, if there are any. The kind of payload is kept packed, because older verifiers reject the
     // enum's uninitialised byte.
-    let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
+    let payload = PackedPayload::from(F::skip_to_payload(ctx, ip, &mut cursor));
     let mut is_for_backend = false;
     let mut may_be_tcp_probe = false;
     let mut opens_connection = false;
@@ -53,19 +53,23 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         payload.payload().protocol()
         && let Some(transport) = transport::parse(&mut cursor, protocol)
     {
-        if vip.flags & OWN != 0 && is_probe_port(transport.ports.destination) {
+        // `OWN` marks the one host address to which peers send their probes.
+        if address_entry.flags & OWN != 0 && is_probe_port(transport.ports.destination) {
             if transport.is_udp() {
                 return Verdict::PROBE;
             }
             may_be_tcp_probe = true;
         }
         opens_connection = transport.opens_connection;
-        is_for_backend =
-            vip.flags & SERVED != 0 && may_be_local_backend::<F>(ip, transport.ports.destination);
+        // `SERVED` marks an address on which local backends listen.
+        is_for_backend = address_entry.flags & SERVED != 0
+            && may_be_local_backend::<F>(ip, transport.ports.destination);
     }
 
-    let is_from_peer = agent::trusted_position::<F>(ethernet, ip).is_some();
-    let is_host_address = vip.flags & VIRTUAL == 0 && vip.flags & HELD != 0;
+    let is_from_peer = agent::attempt_if_from_peer::<F>(ethernet, ip).is_some();
+    // Any fixed address of this host: it does not move between hosts (`VIRTUAL`), and is assigned here (`HELD`). The
+    // kernel delivers packets for it locally, so they cannot loop.
+    let is_host_address = address_entry.flags & VIRTUAL == 0 && address_entry.flags & HELD != 0;
     if is_from_peer && (!is_host_address || node::is_tunnelled(&ethernet.src_addr)) {
         // A peer has forwarded this for a frontend that is not known here yet. The kernel would route the packet in a
         // loop, and an RST would kill a valid connection. Dropping also keeps tunnels from reaching the host's own
@@ -75,15 +79,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         return Verdict::done(Action::Drop);
     }
 
-    // The address is neither a VIP nor a Service address.
-    if vip.flags & (VIRTUAL | GUARDED) == 0 {
+    // The address is neither a VIP nor a Service address (`GUARDED`).
+    if address_entry.flags & (VIRTUAL | GUARDED) == 0 {
         if is_for_backend {
-            return Verdict::DIRECT;
+            return Verdict::DIRECT_CONNECTION;
         }
         return if may_be_tcp_probe { Verdict::PROBE } else { Verdict::done(Action::Next) };
     }
 
-    handle_at_vip::<F>(ctx, ethernet, ip, &mut cursor, vip, payload, opens_connection)
+    handle_at_vip::<F>(ctx, ethernet, ip, &mut cursor, address_entry, payload, opens_connection)
 }
 
 /// Decides on a packet to a VIP or Service address that matches no frontend. Echo requests are answered, and the rest
@@ -117,7 +121,7 @@ fn handle_at_vip<F: Family>(
 
     // At a Service address, only replies may reach the kernel.
     if vip.flags & GUARDED != 0 {
-        return Verdict::GUARDED;
+        return Verdict::REPLIES_ONLY;
     }
 
     // The address is local, so the kernel handles its other ports.
@@ -128,7 +132,7 @@ fn handle_at_vip<F: Family>(
 /// Whether the bitmap of hashed backend addresses and ports has the packet's destination and `port`.
 #[inline(always)]
 fn may_be_local_backend<F: Family>(ip: &F::Header, port: u16) -> bool {
-    let bit = F::bit(F::destination(ip)).with_port(port);
+    let bit = F::filter_bit(F::destination(ip)).with_port(port);
     FILTER.get(filter::BACKENDS).is_some_and(|filter| bit.is_set(filter))
 }
 
@@ -142,17 +146,18 @@ fn is_probe_port(port: u16) -> bool {
 #[inline(always)]
 fn may_regain_address(vip: &Vip) -> bool {
     let has_other_owner = match vip.owner {
-        // Without an election, neither flag is set and the owner is always unknown. It is then assumed to be another
-        // host.
+        // The agent sets these two flags only if hosts elect an owner. Without an election the owner is always unknown,
+        // and is assumed to be another host.
         UNKNOWN_OWNER => SETTINGS
             .get(0)
             .is_none_or(|settings| settings.flags & (ADDRESSES_EXPIRE | REPLICATES) == 0),
-        // The owner cannot be identified, because it may be missing from `NODES`.
+        // The owner cannot be identified, so it is not certain that another host has taken the VIP.
         ANYONE => false,
         owner => owner != THIS_NODE.into(),
     };
 
-    // Routed VIPs have no single owner. A host that has owned the VIP for a while would have assigned it already.
+    // Routed VIPs have no single owner. A host that has owned the VIP for a second (`is_settled`) would have assigned
+    // it already.
     vip.flags & (VIRTUAL | ROUTED) == VIRTUAL && !has_other_owner && !ownership::is_settled(vip)
 }
 

@@ -3,18 +3,18 @@
 
 use kube_vip_common::node::THIS_NODE;
 
-use super::{Chosen, Verdict, deliver, transport};
+use super::{BackendChoice, Verdict, deliver, transport};
 use crate::family::Family;
 use crate::hook::Hook;
-use crate::packet::{Packet, length};
+use crate::packet::{Packet, frame_length};
 use crate::{maps, record};
 
 stage!(run[uncopied4, uncopied6, tc_uncopied4, tc_uncopied6] = raw(stage));
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let chosen = Chosen::unpack(word);
-    handle::<F>(packet, chosen).unwrap_or(Verdict::unknown(chosen)).pack()
+    let choice = BackendChoice::unpack(word);
+    handle::<F>(packet, choice).unwrap_or(Verdict::unknown_connection(choice)).pack()
 }
 
 /// Adopts a connection that is unknown only because an upgrade is still copying flow records from the old maps. It is
@@ -22,10 +22,10 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 ///
 /// Returns `None` if no copy is in progress, the flow is new, or the connection may be on another host.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
-    let is_here = chosen.slot.node() == THIS_NODE && !chosen.may_be_elsewhere();
-    if !is_here || !maps::takes_over() {
+    let is_here = choice.slot.node() == THIS_NODE && !choice.may_be_elsewhere();
+    if !is_here || !maps::is_upgrade_copying_flows() {
         return None;
     }
 
@@ -35,7 +35,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     }
 
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let endpoint = record::insert_established::<F>(&flow, chosen.slot.backend())?;
-    let bytes = length(ctx, F::length(ip));
-    Some(deliver::to_backend::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
+    let flow_record = record::insert_established::<F>(&flow, choice.slot.backend())?;
+    let bytes = frame_length(ctx, F::total_length(ip));
+    Some(deliver::to_backend::<F>(ctx, ip, transport, &flow_record, bytes, choice))
 }

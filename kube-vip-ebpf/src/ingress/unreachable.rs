@@ -40,16 +40,17 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     let mut cursor = Cursor::new(&mut packet);
     let ethernet = *cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
+    let protocol = F::skip_to_payload(ctx, ip, &mut cursor).protocol()?;
 
     // The error quotes the IP headers and eight more bytes. Lengths here are in words of four bytes.
     let quoted_words = (cursor.offset(ctx) - size_of::<EthHdr>()) / 4 + QUOTED_TRANSPORT_WORDS;
     let client = F::source(ip);
     let vip = F::destination(ip);
-    let claimed_length = F::length(ip);
+    // The resize below fails if the frame is shorter than its IP header claims.
+    let request_ip_length = F::total_length(ip);
 
     // A frame that a peer has forwarded cannot be answered, because it does not reveal the next hop to the client.
-    let is_from_peer = agent::trusted_position::<F>(&ethernet, ip).is_some();
+    let is_from_peer = agent::attempt_if_from_peer::<F>(&ethernet, ip).is_some();
     if !is_unicast(&ethernet)
         || !F::is_answerable(client)
         || is_from_peer
@@ -71,7 +72,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     // Cut the frame behind the quotation, and make room for the new headers in front. The old IP header stays where it
     // is.
     let new_headers_length = size_of::<F::Header>() + ICMP_HEADER_WORDS * 4;
-    packet.resize_for_reply(claimed_length, (size_of::<EthHdr>() + quoted_words * 4) as u64)?;
+    packet.resize_for_reply(request_ip_length, (size_of::<EthHdr>() + quoted_words * 4) as u64)?;
     packet.adjust_head(Headroom::Bytes(new_headers_length as i32))?;
 
     let mut cursor = Cursor::new(&mut packet);

@@ -4,7 +4,7 @@
 
 use kube_vip_common::stats::Reason;
 
-use super::{Action, Chosen, Verdict, deliver, transport};
+use super::{Action, BackendChoice, Verdict, deliver, transport};
 use crate::count;
 use crate::family::Family;
 use crate::hook::Hook;
@@ -15,17 +15,18 @@ stage!(run[unrecorded4, unrecorded6, tc_unrecorded4, tc_unrecorded6] = chosen(ha
 /// Handles a new flow for which the flow tables have no room yet. One that is left to a service proxy such as
 /// kube-proxy needs no record, and passes to the kernel. `None` drops any other.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let (_, ip, transport) = transport::headers::<F>(packet)?;
 
-    // The proxy appears as a backend with the frontend's own address and port.
-    let id = chosen.slot.backend();
-    let is_for_proxy = chosen.is_host_address
-        && !chosen.is_from_peer()
-        && deliver::is_healthy_backend::<F>(id, F::destination(ip), transport.ports.destination);
+    // The proxy appears as a backend with the frontend's own address and port. Only a client's own packet to a host
+    // address qualifies, because the later packets of such a flow reach the kernel without a record.
+    let id = choice.slot.backend();
+    let is_for_proxy = choice.is_host_address
+        && !choice.is_from_peer()
+        && deliver::is_healthy_backend_at::<F>(id, F::destination(ip), transport.ports.destination);
 
     // If the slot has previous hosts, the later segments of an unrecorded TCP connection would be sent to them.
-    if is_for_proxy && (transport.is_udp() || !chosen.slot.has_history()) {
+    if is_for_proxy && (transport.is_udp() || !choice.slot.has_history()) {
         return Some(Verdict::done(Action::Pass));
     }
 

@@ -3,7 +3,7 @@
 //! That host returns their packets to the owner, which leaves them to its service proxy. The proxy hides the client,
 //! so the replies come back through the owner. With policy Local, the owner uses a Pod of its own instead.
 //!
-//! The numbers are positions in the TTL mark:
+//! The numbers are the attempt numbers, or positions, in the TTL mark:
 //!
 //! ```text
 //! client ─> owner ── 0 ──> host without a route ── 1 ──> owner ─> service proxy
@@ -22,13 +22,13 @@ use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
 use super::second_chance::{self, NO_NODE, is_owner, reporter, send_back, send_to_peer};
-use super::verdict::{KIND, OPEN};
+use super::verdict::{ADMIT_FLOW, STAGE_MASK};
 use super::{
-    Action, Chosen, FIRST_POSITION, Verdict, is_for_other_host, locate, netfilter, pick,
+    Action, BackendChoice, FIRST_ATTEMPT, Verdict, is_for_other_host, locate, netfilter, pick,
     source_ranges, visit,
 };
 use crate::family::{Family, Ports};
-use crate::frame::{Key as _, numbers, octets};
+use crate::frame::{Key as _, address_words, octets};
 use crate::hook::Hook;
 use crate::maps::{self, UNROUTED};
 use crate::packet::Packet;
@@ -37,7 +37,7 @@ use crate::{budget, count};
 stage!(steer[unrouted4, unrouted6, tc_unrouted4, tc_unrouted6] = raw(stage));
 stage!(proxy[proxy4, proxy6, tc_proxy4, tc_proxy6] = chosen(leave_to_proxy));
 
-/// The position at which the owner gets a packet back.
+/// The attempt number with which the owner gets a packet back.
 pub(super) const RETURNED: u8 = 1;
 
 /// What the owner can give a returned flow to.
@@ -52,23 +52,23 @@ const LOCAL_BACKEND: u32 = 2;
 /// usually returned unchanged.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
-    let chosen = Chosen::unpack(verdict);
-    if !chosen.is_from_peer() || !maps::has_service_proxy() {
+    let choice = BackendChoice::unpack(verdict);
+    if !choice.is_from_peer() || !maps::has_service_proxy() {
         return verdict;
     }
-    handle::<F>(packet, chosen, verdict & KIND == OPEN).map_or(verdict, Verdict::pack)
+    handle::<F>(packet, choice, verdict & STAGE_MASK == ADMIT_FLOW).map_or(verdict, Verdict::pack)
 }
 
-/// Handles a peer's packet from a client to which the backend's host may have no route. Returns `None` to continue as
-/// usual. `is_new` says that the packet starts a flow.
+/// Handles a packet that a peer has forwarded, in case the backend's host has no route to the client and so cannot
+/// reply. Returns `None` to continue as usual. `is_new` says that the packet starts a flow.
 ///
-/// The backend's host returns such a packet to the VIP's owner. The owner gives a returned flow to its service proxy or
-/// to a backend of its own. If it can do neither, it sends the packet back with a TTL mark (`LAST`) that forbids
-/// further forwarding.
+/// The backend's host sends such a packet back to the VIP's owner. The owner then gives the flow to its service proxy,
+/// or to a backend of its own. If it has neither, it sends the packet to the backend's host again, with the attempt
+/// number `LAST` in its TTL, which forbids further forwarding.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
-    chosen: Chosen,
+    choice: BackendChoice,
     is_new: bool,
 ) -> Option<Verdict> {
     let ctx = packet.context();
@@ -80,16 +80,16 @@ fn handle<F: Family>(
     }
 
     let sender = visit::sender_node(ethernet);
-    let position = if chosen.slot.node() == THIS_NODE {
+    let attempt = if choice.slot.node() == THIS_NODE {
         // This is the backend's host.
-        return_position::<F>(ip, ports, chosen, sender, is_new)?
-    } else if is_new && is_returned(ethernet, chosen) {
+        return_attempt::<F>(ip, ports, choice, sender, is_new)?
+    } else if is_new && is_returned(ethernet, choice) {
         // This is the owner, and the backend's host has returned a new flow.
         let [key_high, key_low, key_port] = F::frontend_key(F::destination(ip), ports);
-        let server =
+        let server_kind =
             if lacks_route::<F>(ip) { NO_SERVER } else { own_server(key_high, key_low, key_port) };
-        match server {
-            SERVICE_PROXY => return Some(Verdict::proxy(chosen)),
+        match server_kind {
+            SERVICE_PROXY => return Some(Verdict::proxy(choice)),
             // The usual stages select a local backend.
             LOCAL_BACKEND => return None,
             // The backend's host gets the flow after all, and counts and reports the client's failure.
@@ -99,20 +99,22 @@ fn handle<F: Family>(
         return None;
     };
 
-    let verdict = send_back::<F>(ctx, ethernet, ip, sender, position)?;
+    let verdict = send_back::<F>(ctx, ethernet, ip, sender, attempt)?;
+    // This is counted like any packet that is passed on to another candidate host.
     count::reason(Reason::SecondChance);
     Some(verdict)
 }
 
 /// Decides whether the backend's host returns a packet to the VIP's owner, mainly because it has no route to the
-/// client. Returns the position (attempt number) for the packet's TTL mark, or `None` if this host keeps the packet.
+/// client. Returns the attempt number to encode in the packet's TTL, or `None` if this host keeps the packet.
+/// `RETURNED` lets the owner choose another server, and `LAST` forbids further forwarding.
 ///
 /// `sender` is the peer that has forwarded it, and `is_new` says that it starts a flow.
 #[inline(always)]
-fn return_position<F: Family>(
+fn return_attempt<F: Family>(
     ip: &F::Header,
     ports: Ports,
-    chosen: Chosen,
+    choice: BackendChoice,
     sender: u16,
     is_new: bool,
 ) -> Option<u8> {
@@ -121,17 +123,19 @@ fn return_position<F: Family>(
         return None;
     }
 
-    let position = chosen.position?;
+    // Only a packet from a peer has an attempt number.
+    let attempt = choice.attempt?;
     // The packet has been to another host before, so it normally stays here.
-    if position != FIRST_POSITION {
-        // The exception is a segment whose connection the owner has not found either. Without a route, this host cannot
-        // reset the client, so the owner must.
-        let needs_reset = !is_new && position == second_chance::RETURNED && lacks_route::<F>(ip);
+    if attempt != FIRST_ATTEMPT {
+        // The exception is a segment that the owner has sent back, as its attempt number shows, because it has not
+        // found the connection either. Without a route, this host cannot reset the client, so the owner must.
+        let needs_reset = !is_new && attempt == second_chance::RETURNED && lacks_route::<F>(ip);
         return needs_reset.then_some(LAST);
     }
 
-    // If a host has reported that it has this connection, a later stage forwards the packet there. That stage skips the
-    // sender, so the packet is returned here if the sender is that host.
+    // If a host has reported that it has this connection, a later stage forwards the packet there. But that stage never
+    // picks the sender, so in that case this function sends the packet back. Hosts are compared by rank, because one
+    // may have several node indices.
     let reporter = if is_new { NO_NODE } else { reporter::<F>(ip, ports) };
     if reporter != NO_NODE {
         return (visit::rank_of(reporter) == visit::rank_of(sender)).then_some(RETURNED);
@@ -144,8 +148,9 @@ fn return_position<F: Family>(
         return may_be_proxied.then_some(RETURNED);
     }
 
-    let [client_high, client_low] = numbers(&F::address(F::source(ip)).octets);
-    // Record that this frontend has a client without a route, for the agent and for `has_returned_flows`.
+    let [client_high, client_low] = address_words(&F::address(F::source(ip)).octets);
+    // Record that this frontend has a client without a route, for the agent and for `has_returned_flows`. The result is
+    // not needed; `black_box` keeps LLVM from discarding it.
     core::hint::black_box(note_unrouted(key_high, key_low, key_port, client_high, client_low));
     Some(RETURNED)
 }
@@ -153,10 +158,10 @@ fn return_position<F: Family>(
 /// Whether the packet was sent back by the host that its Maglev slot names, which has no route to the client. Hosts are
 /// compared by rank, because one host may have several entries in `NODES`.
 #[inline(always)]
-fn is_returned(ethernet: &EthHdr, chosen: Chosen) -> bool {
+fn is_returned(ethernet: &EthHdr, choice: BackendChoice) -> bool {
     let sender_rank = visit::rank_of(visit::sender_node(ethernet));
-    chosen.position == Some(RETURNED)
-        && maps::node(chosen.slot).is_some_and(|node| node.rank == sender_rank)
+    choice.attempt == Some(RETURNED)
+        && maps::node(choice.slot).is_some_and(|node| node.rank == sender_rank)
 }
 
 /// Gives a flow to this host's service proxy, such as kube-proxy, after the backend's host has returned it for lack of
@@ -168,14 +173,16 @@ fn is_returned(ethernet: &EthHdr, chosen: Chosen) -> bool {
 #[inline(always)]
 fn leave_to_proxy<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
-    chosen: Chosen,
+    choice: BackendChoice,
 ) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let ports = transport.ports;
 
-    // If the slot has moved, a previous host may have reported that it has this UDP session.
-    if transport.is_udp() && chosen.slot.has_history() {
+    // If the slot has moved, a previous host may have reported that it has this UDP session. The datagram goes there if
+    // that host is reachable and is not the sender; hosts are compared by their rank. `LAST` forbids it to forward the
+    // datagram again.
+    if transport.is_udp() && choice.slot.has_history() {
         let reporter = reporter::<F>(ip, ports);
         let sender_rank = visit::rank_of(visit::sender_node(ethernet));
         if visit::can_visit::<F>(ip, reporter, sender_rank) {
@@ -187,7 +194,8 @@ fn leave_to_proxy<F: Family>(
     if let Some(verdict) = source_ranges::drop_if_excluded::<F>(ctx, ethernet, ip, ports) {
         return Some(verdict);
     }
-    if !budget::spend(F::FLOW_GROUP) {
+    // The flow's record needs room in the flow tables.
+    if !budget::reserve_entry(F::FLOW_GROUP) {
         count::reason(Reason::FlowTableGrowing);
         return None;
     }
@@ -195,8 +203,8 @@ fn leave_to_proxy<F: Family>(
     // Replace the TTL with which the peer has marked the packet.
     F::set_ttl(ctx, ip, DELIVERED_TTL);
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    let mut proxy_endpoint = F::endpoint(F::destination(ip), ports.destination, NO_BACKEND);
-    if netfilter::record_flow::<F>(&flow, &mut proxy_endpoint).is_none() {
+    let mut proxy_record = F::new_record(F::destination(ip), ports.destination, NO_BACKEND);
+    if netfilter::record_flow::<F>(&flow, &mut proxy_record).is_none() {
         count::reason(Reason::FlowTableFull);
         return None;
     }
@@ -206,7 +214,7 @@ fn leave_to_proxy<F: Family>(
 /// Whether this host has no route to the packet's source.
 #[inline(always)]
 pub(super) fn lacks_route<F: Family>(ip: &F::Header) -> bool {
-    let [high, low] = numbers(&F::address(F::source(ip)).octets);
+    let [high, low] = address_words(&F::address(F::source(ip)).octets);
     is_unrouted(source::unrouted_id(F::IS_V4), high, low) != 0
 }
 
@@ -229,7 +237,10 @@ extern "C" fn own_server(key_high: u64, key_low: u64, key_port: u64) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_unrouted(id: u32, high: u64, low: u64) -> u32 {
-    u32::from(maps::lacks_routes() && maps::source_ranges_cover(id, [high, low], source_ranges::SINGLE_CLIENT))
+    u32::from(
+        maps::lacks_routes()
+            && maps::source_ranges_cover(id, [high, low], source_ranges::SINGLE_ADDRESS_PREFIX),
+    )
 }
 
 /// Returns 1 if this host has returned flows of a frontend for lack of a route. The arguments are the frontend's key.

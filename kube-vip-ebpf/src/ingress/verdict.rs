@@ -4,7 +4,7 @@ use core::num::NonZeroU64;
 
 use aya_ebpf::bindings::xdp_action;
 
-use super::{Chosen, Refusal, TransportOffset, TunnelTarget};
+use super::{BackendChoice, Refusal, TransportOffset, TunnelTarget};
 
 /// The final action for a frame.
 #[repr(u32)]
@@ -44,39 +44,39 @@ impl Action {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Verdict(NonZeroU64);
 
-/// Kinds of packed verdicts, in the upper byte.
+/// The next stage of a packed verdict, in the upper byte.
 const DONE: u64 = 0;
-pub(super) const OPEN: u64 = 1 << 56;
-pub(super) const NO_FLOW_RECORD: u64 = 2 << 56;
-pub(super) const UNBALANCED: u64 = 3 << 56;
+pub(super) const ADMIT_FLOW: u64 = 1 << 56;
+pub(super) const TRY_NAT_FLOW: u64 = 2 << 56;
+pub(super) const NO_FRONTEND: u64 = 3 << 56;
 pub(super) const REFUSE: u64 = 4 << 56;
-pub(super) const SLOW_PATH: u64 = 5 << 56;
+pub(super) const PARSE_UNUSUAL: u64 = 5 << 56;
 pub(super) const DECAPSULATE: u64 = 6 << 56;
 pub(super) const TUNNEL: u64 = 7 << 56;
 pub(super) const PROBE: u64 = 8 << 56;
 pub(super) const NAT: u64 = 9 << 56;
-pub(super) const NAT_OPEN: u64 = 10 << 56;
-pub(super) const NAT_PORT: u64 = 11 << 56;
-pub(super) const NAT_BEGIN: u64 = 12 << 56;
+pub(super) const ADMIT_NAT_FLOW: u64 = 10 << 56;
+pub(super) const SEARCH_NAT_PORT: u64 = 11 << 56;
+pub(super) const RECORD_NAT_FLOW: u64 = 12 << 56;
 pub(super) const LATER_FRAGMENT: u64 = 13 << 56;
 pub(super) const ICMP_ERROR: u64 = 14 << 56;
 pub(super) const REDIRECT: u64 = 15 << 56;
 pub(super) const CREATE_FLOW: u64 = 16 << 56;
 pub(super) const CLASSIFY: u64 = 17 << 56;
-pub(super) const UNESTABLISHED: u64 = 18 << 56;
-pub(super) const UNKNOWN: u64 = 19 << 56;
-pub(super) const MAYBE_NAT: u64 = 20 << 56;
-pub(super) const LOCATED: u64 = 21 << 56;
-pub(super) const GUARDED: u64 = 22 << 56;
-pub(super) const CLIENT_PORT: u64 = 23 << 56;
-pub(super) const RESUME: u64 = 24 << 56;
-pub(super) const DIRECT: u64 = 25 << 56;
-pub(super) const DIRECT_PORT: u64 = 26 << 56;
+pub(super) const TRY_HALF_OPEN: u64 = 18 << 56;
+pub(super) const UNKNOWN_CONNECTION: u64 = 19 << 56;
+pub(super) const TRY_NAT_THEN_PEER: u64 = 20 << 56;
+pub(super) const SELECT_BACKEND: u64 = 21 << 56;
+pub(super) const REPLIES_ONLY: u64 = 22 << 56;
+pub(super) const SEARCH_CLIENT_PORT: u64 = 23 << 56;
+pub(super) const FIND_UDP_SESSION: u64 = 24 << 56;
+pub(super) const DIRECT_CONNECTION: u64 = 25 << 56;
+pub(super) const SUBSTITUTE_DIRECT_PORT: u64 = 26 << 56;
 pub(super) const PROXY: u64 = 27 << 56;
-pub(super) const KIND: u64 = 0x7f << 56;
+pub(super) const STAGE_MASK: u64 = 0x7f << 56;
 /// Flag of a packed verdict: the packet is a first fragment.
 pub(crate) const FIRST_FRAGMENT: u64 = 1 << 63;
-/// Bit offset of the port or search round, above the packed [`Chosen`].
+/// Bit offset of the port or search round, above the packed [`BackendChoice`].
 const PORT_SHIFT: u32 = 40;
 const ROUND_SHIFT: u32 = 40;
 /// Smaller values in the port's place are search rounds.
@@ -86,7 +86,7 @@ impl Verdict {
     /// The fast path declined the packet.
     pub const CLASSIFY: Self = Self::new(CLASSIFY);
     /// Not plain TCP or UDP; needs the slow path.
-    pub const SLOW_PATH: Self = Self::new(SLOW_PATH);
+    pub const PARSE_UNUSUAL: Self = Self::new(PARSE_UNUSUAL);
     /// A non-first fragment.
     pub const LATER_FRAGMENT: Self = Self::new(LATER_FRAGMENT);
     /// An ICMP error.
@@ -94,13 +94,13 @@ impl Verdict {
     /// An IP-in-IP packet.
     pub const DECAPSULATE: Self = Self::new(DECAPSULATE);
     /// No frontend matches.
-    pub const UNBALANCED: Self = Self::new(UNBALANCED);
+    pub const NO_FRONTEND: Self = Self::new(NO_FRONTEND);
     /// No frontend matches at a Service address; only replies may reach the kernel.
-    pub const GUARDED: Self = Self::new(GUARDED);
+    pub const REPLIES_ONLY: Self = Self::new(REPLIES_ONLY);
     /// The packet is for a local backend's own address and port.
-    pub const DIRECT: Self = Self::new(DIRECT);
+    pub const DIRECT_CONNECTION: Self = Self::new(DIRECT_CONNECTION);
     /// A direct connection has the ports of a balanced one.
-    pub const DIRECT_PORT: Self = Self::new(DIRECT_PORT);
+    pub const SUBSTITUTE_DIRECT_PORT: Self = Self::new(SUBSTITUTE_DIRECT_PORT);
     /// A peer's probe.
     pub const PROBE: Self = Self::new(PROBE);
 
@@ -130,92 +130,92 @@ impl Verdict {
 
     /// A transport header is at this offset.
     #[inline(always)]
-    pub const fn located(offset: TransportOffset) -> Self {
-        Self::new(LOCATED | offset.to_bits())
+    pub const fn select_backend(offset: TransportOffset) -> Self {
+        Self::new(SELECT_BACKEND | offset.to_bits())
     }
 
     /// A datagram without an established flow, whose session may still be on this host.
     #[inline(always)]
-    pub const fn resume(chosen: Chosen) -> Self {
-        Self::new(RESUME | chosen.pack())
+    pub const fn find_udp_session(choice: BackendChoice) -> Self {
+        Self::new(FIND_UDP_SESSION | choice.pack())
     }
 
     /// The first packet of a flow to a local backend.
     #[inline(always)]
-    pub const fn open(chosen: Chosen) -> Self {
-        Self::new(OPEN | chosen.pack())
+    pub const fn admit_flow(choice: BackendChoice) -> Self {
+        Self::new(ADMIT_FLOW | choice.pack())
     }
 
     /// The first packet of a flow that the backend's host has returned.
     #[inline(always)]
-    pub(super) const fn proxy(chosen: Chosen) -> Self {
-        Self::new(PROXY | chosen.pack())
+    pub(super) const fn proxy(choice: BackendChoice) -> Self {
+        Self::new(PROXY | choice.pack())
     }
 
     /// Record a new flow with this source port towards the backend, or with [`Self::KEEP_PORT`].
     #[inline(always)]
-    pub const fn create_flow(chosen: Chosen, port: u16) -> Self {
-        Self::new(CREATE_FLOW | chosen.pack() | (port as u64) << PORT_SHIFT)
+    pub const fn create_flow(choice: BackendChoice, port: u16) -> Self {
+        Self::new(CREATE_FLOW | choice.pack() | (port as u64) << PORT_SHIFT)
     }
 
     /// The source port collides with another flow to the same backend; holds the number of failed search rounds.
     #[inline(always)]
-    pub const fn client_port(chosen: Chosen, round: u8) -> Self {
-        Self::new(CLIENT_PORT | chosen.pack() | (round as u64) << ROUND_SHIFT)
+    pub const fn search_client_port(choice: BackendChoice, round: u8) -> Self {
+        Self::new(SEARCH_CLIENT_PORT | choice.pack() | (round as u64) << ROUND_SHIFT)
     }
 
     /// The backend is reached by NAT.
     #[inline(always)]
-    pub const fn nat(chosen: Chosen) -> Self {
-        Self::new(NAT | chosen.pack())
+    pub const fn nat(choice: BackendChoice) -> Self {
+        Self::new(NAT | choice.pack())
     }
 
     /// The slot maps to a peer, but the connection may use NAT from before that peer had an agent.
     #[inline(always)]
-    pub const fn maybe_nat(chosen: Chosen) -> Self {
-        Self::new(MAYBE_NAT | chosen.pack())
+    pub const fn try_nat_then_peer(choice: BackendChoice) -> Self {
+        Self::new(TRY_NAT_THEN_PEER | choice.pack())
     }
 
     /// The first packet of a NAT flow. `former_port` is the source port of the connection that it replaces, or 0.
     #[inline(always)]
-    pub const fn nat_open(chosen: Chosen, former_port: u16) -> Self {
-        Self::new(NAT_OPEN | chosen.pack() | (former_port as u64) << PORT_SHIFT)
+    pub const fn admit_nat_flow(choice: BackendChoice, former_port: u16) -> Self {
+        Self::new(ADMIT_NAT_FLOW | choice.pack() | (former_port as u64) << PORT_SHIFT)
     }
 
-    /// The first search round for a packed [`Self::nat_open`], which keeps its former port.
+    /// The first search round for a packed [`Self::admit_nat_flow`], which keeps its former port.
     #[inline(always)]
     pub(super) const fn first_nat_port(word: u64) -> Self {
-        Self::new(NAT_PORT | word & !KIND)
+        Self::new(SEARCH_NAT_PORT | word & !STAGE_MASK)
     }
 
     /// A new NAT flow needs a source port; holds the number of failed search rounds.
     #[inline(always)]
-    pub const fn nat_port(chosen: Chosen, round: u8) -> Self {
-        Self::new(NAT_PORT | chosen.pack() | (round as u64) << ROUND_SHIFT)
+    pub const fn search_nat_port(choice: BackendChoice, round: u8) -> Self {
+        Self::new(SEARCH_NAT_PORT | choice.pack() | (round as u64) << ROUND_SHIFT)
     }
 
     /// A new NAT flow was allocated this source port.
     #[inline(always)]
-    pub const fn nat_begin(chosen: Chosen, port: u16) -> Self {
-        Self::new(NAT_BEGIN | chosen.pack() | (port as u64) << PORT_SHIFT)
+    pub const fn record_nat_flow(choice: BackendChoice, port: u16) -> Self {
+        Self::new(RECORD_NAT_FLOW | choice.pack() | (port as u64) << PORT_SHIFT)
     }
 
     /// A mid-connection segment without an established flow record.
     #[inline(always)]
-    pub const fn no_flow_record(chosen: Chosen) -> Self {
-        Self::new(NO_FLOW_RECORD | chosen.pack())
+    pub const fn try_nat_flow(choice: BackendChoice) -> Self {
+        Self::new(TRY_NAT_FLOW | choice.pack())
     }
 
     /// Neither an established flow nor a NAT flow matches.
     #[inline(always)]
-    pub const fn unestablished(chosen: Chosen) -> Self {
-        Self::new(UNESTABLISHED | chosen.pack())
+    pub const fn try_half_open(choice: BackendChoice) -> Self {
+        Self::new(TRY_HALF_OPEN | choice.pack())
     }
 
     /// No established, NAT or half-open flow matches.
     #[inline(always)]
-    pub const fn unknown(chosen: Chosen) -> Self {
-        Self::new(UNKNOWN | chosen.pack())
+    pub const fn unknown_connection(choice: BackendChoice) -> Self {
+        Self::new(UNKNOWN_CONNECTION | choice.pack())
     }
 
     /// Encapsulate for a peer behind a router.
@@ -236,21 +236,21 @@ impl Verdict {
         self.0.get()
     }
 
-    /// The port in a packed `create_flow` or `nat_begin`.
+    /// The port in a packed `create_flow` or `record_nat_flow`.
     #[inline(always)]
     pub(super) const fn port(word: u64) -> u16 {
         (word >> PORT_SHIFT) as u16
     }
 
-    /// The search round in a packed `nat_port` or `client_port`. Returns 0 if those bits hold a port, as in the first
-    /// round.
+    /// The search round in a packed `search_nat_port` or `search_client_port`. Returns 0 if those bits hold a port, as
+    /// in the first round.
     #[inline(always)]
     pub(super) const fn round(word: u64) -> u8 {
         let round = (word >> ROUND_SHIFT) as u16;
         if round < MIN_PORT { round as u8 } else { 0 }
     }
 
-    /// The former port in a packed `nat_port`, or else `default`.
+    /// The former port in a packed `search_nat_port`, or else `default`.
     #[inline(always)]
     pub(super) const fn former_port_or(word: u64, default: u16) -> u16 {
         let port = Self::port(word);
@@ -260,22 +260,22 @@ impl Verdict {
     /// Whether a packed verdict is an [`Action`] that needs no further stage.
     #[inline(always)]
     pub(super) const fn is_final(word: u64) -> bool {
-        word & (KIND | FIRST_FRAGMENT) == DONE
+        word & (STAGE_MASK | FIRST_FRAGMENT) == DONE
     }
 
     #[inline(always)]
     pub(super) const fn is_refusal(word: u64) -> bool {
-        word & KIND == REFUSE
+        word & STAGE_MASK == REFUSE
     }
 
     #[inline(always)]
-    pub(super) const fn is_no_flow_record(word: u64) -> bool {
-        word & KIND == NO_FLOW_RECORD
+    pub(super) const fn is_try_nat_flow(word: u64) -> bool {
+        word & STAGE_MASK == TRY_NAT_FLOW
     }
 
-    /// Whether a packed verdict is [`Self::maybe_nat`].
+    /// Whether a packed verdict is [`Self::try_nat_then_peer`].
     #[inline(always)]
-    pub(super) const fn is_maybe_nat(word: u64) -> bool {
-        word & KIND == MAYBE_NAT
+    pub(super) const fn is_try_nat_then_peer(word: u64) -> bool {
+        word & STAGE_MASK == TRY_NAT_THEN_PEER
     }
 }

@@ -14,7 +14,7 @@ use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 
 use super::{Action, nd};
 use crate::family::{Family, Halves, V4, V6};
-use crate::frame::{Both, Cursor, Word};
+use crate::frame::{Cursor, HeaderPair, Word};
 use crate::hook::{Headroom, Hook, Raw};
 use crate::maps::FILTER;
 use crate::packet::Packet;
@@ -26,10 +26,12 @@ type Addresses = [Word; 3];
 /// Two raw VLAN tags (TPID and TCI), with the outer one in the low half. An absent tag is 0.
 type Tags = u64;
 
-/// Removes up to two VLAN tags from the frame and returns them. Returns 0 if the frame is unrelated and was left
-/// unchanged, and always at TC, where the outer tag is metadata.
+/// Removes up to two VLAN tags from the frame and returns them. Returns 0 if the frame concerns none of our addresses
+/// and was left unchanged, and always at TC, where the outer tag is metadata.
 #[inline(always)]
 pub fn pop(packet: &mut Packet<'_, impl Hook>) -> Tags {
+    // This is a global eBPF function, which the verifier checks only once. It can take only the raw context and
+    // numbers.
     #[unsafe(no_mangle)]
     #[inline(never)]
     extern "C" fn pop_tags(ctx: *mut xdp_md) -> Tags {
@@ -81,18 +83,18 @@ const fn tags_length(inner: u32) -> i32 {
 #[inline(always)]
 fn may_concern_us(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
     match ether_type {
-        ethertype::ARP => cursor
-            .peek::<ArpHdr>()
-            .is_some_and(|arp| V4::bit(arp.spa).is_set(filter) || V4::bit(arp.tpa).is_set(filter)),
-        ethertype::IPV4 => {
-            cursor.peek::<Ipv4Hdr>().is_some_and(|ip| V4::bit(V4::destination(&ip)).is_set(filter))
-        }
+        ethertype::ARP => cursor.peek::<ArpHdr>().is_some_and(|arp| {
+            V4::filter_bit(arp.spa).is_set(filter) || V4::filter_bit(arp.tpa).is_set(filter)
+        }),
+        ethertype::IPV4 => cursor
+            .peek::<Ipv4Hdr>()
+            .is_some_and(|ip| V4::filter_bit(V4::destination(&ip)).is_set(filter)),
         ethertype::IPV6 if nd::is_solicitation_or_advertisement(cursor) => {
             has_source_or_target_in(cursor, filter)
         }
-        ethertype::IPV6 => {
-            cursor.peek::<Ipv6Hdr>().is_some_and(|ip| V6::bit(V6::destination(&ip)).is_set(filter))
-        }
+        ethertype::IPV6 => cursor
+            .peek::<Ipv6Hdr>()
+            .is_some_and(|ip| V6::filter_bit(V6::destination(&ip)).is_set(filter)),
         _ => false,
     }
 }
@@ -100,15 +102,18 @@ fn may_concern_us(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool
 /// Whether the source or the target of the neighbour discovery packet at the cursor is in the bitmap `filter`.
 #[inline(always)]
 fn has_source_or_target_in(cursor: &Cursor<'_>, filter: &Filter) -> bool {
-    let headers = cursor.peek::<Both<Ipv6Hdr, Both<[Word; 2], [u8; 16]>>>();
-    headers.is_some_and(|Both(ip, Both(_icmp_header, target))| {
-        V6::bit(V6::source(&ip)).is_set(filter) || V6::bit(Halves::of(&target)).is_set(filter)
+    let headers = cursor.peek::<HeaderPair<Ipv6Hdr, HeaderPair<[Word; 2], [u8; 16]>>>();
+    headers.is_some_and(|HeaderPair(ip, HeaderPair(_icmp_header, target))| {
+        V6::filter_bit(V6::source(&ip)).is_set(filter)
+            || V6::filter_bit(Halves::of(&target)).is_set(filter)
     })
 }
 
 /// Puts back the VLAN tags that [`pop`] has removed. Returns `action`, or a drop on failure.
 #[inline(always)]
 pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 {
+    // This is a global eBPF function, which the verifier checks only once. It can take only the raw context and
+    // numbers.
     #[unsafe(no_mangle)]
     #[inline(never)]
     extern "C" fn push_tags(ctx: *mut xdp_md, tags: Tags, action: u32) -> u32 {
@@ -121,6 +126,7 @@ pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 
 
     match packet.context().raw() {
         Raw::Xdp(ctx) => push_tags(ctx, tags, action),
+        // At TC, no tags were removed.
         Raw::Tc(_) => action,
     }
 }

@@ -113,24 +113,24 @@ impl<K, V> Entries<K, V> for FlowTable<K, V> {
 
 /// Looks up `key` in a flow table and borrows its value, which saves the stack space of a copy.
 #[inline(always)]
-pub fn in_place<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static V> {
+pub fn get<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static V> {
     // SAFETY: the types are the table's, and the element stays allocated while the program runs. If it is evicted
     // meanwhile, it may be reused for another connection; the kernel offers nothing better for LRU maps (Linux
     // Documentation/bpf/map_hash.rst, "Concurrency"), and the next packet reads it right.
     unsafe { find_shared(raw(table), raw(key)).cast::<V>().as_ref() }
 }
 
-/// Like [`in_place`], for writing.
+/// Like [`get`], for writing.
 #[inline(always)]
-pub fn in_place_mut<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static mut V> {
-    // SAFETY: as in `inlined`.
+pub fn get_mut<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static mut V> {
+    // SAFETY: as in `get_inlined`.
     unsafe { find_shared(raw(table), raw(key)).cast::<V>().as_mut() }
 }
 
-/// Like [`in_place`], with lookups that the verifier inlines.
+/// Like [`get`], with lookups that the verifier inlines.
 #[inline(always)]
-pub fn inlined<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static mut V> {
-    // SAFETY: as in `in_place`. Readers on other CPUs copy single words.
+pub fn get_inlined<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static mut V> {
+    // SAFETY: as in `get`. Readers on other CPUs copy single words.
     unsafe { find(raw(table), raw(key)).cast::<V>().as_mut() }
 }
 
@@ -143,8 +143,8 @@ pub fn remove_inlined<K, V>(table: &FlowTable<K, V>, key: &K) -> bool {
 
 /// Copies a value.
 #[inline(always)]
-pub fn endpoint<K, V: Copy + 'static>(table: &FlowTable<K, V>, key: &K) -> Option<V> {
-    in_place(table, key).copied()
+pub fn get_copy<K, V: Copy + 'static>(table: &FlowTable<K, V>, key: &K) -> Option<V> {
+    get(table, key).copied()
 }
 
 /// Copies a flow record with [`Record::copy`].
@@ -160,7 +160,7 @@ pub fn read<K, V: 'static, T>(
     key: &K,
     read: impl FnOnce(&V) -> T,
 ) -> Option<T> {
-    in_place(table, key).map(read)
+    get(table, key).map(read)
 }
 
 /// Modifies a value in place and returns the closure's result; `None` if the key is missing.
@@ -170,14 +170,14 @@ pub fn change<K, V: 'static, T>(
     key: &K,
     change: impl FnOnce(&mut V) -> T,
 ) -> Option<T> {
-    in_place_mut(table, key).map(change)
+    get_mut(table, key).map(change)
 }
 
 /// A table, key or value. The functions below are unsafe because the key and value must have the table's types.
 type Raw = *mut c_void;
 
-const ENOENT: i64 = -2;
-const EEXIST: i64 = -17;
+const NEGATIVE_ENOENT: i64 = -2;
+const NEGATIVE_EEXIST: i64 = -17;
 
 #[inline(always)]
 fn raw<T>(reference: &T) -> Raw {
@@ -228,6 +228,8 @@ unsafe fn find_shared(table: Raw, key: Raw) -> Raw {
 
 /// Inserts into a flow table's current map, and returns 0 or a negative errno. With [`NO_EXIST`], the key must also be
 /// absent from the previous map, which exists while the agent resizes the table.
+///
+/// `table` must point to a [`FlowTable`], and `key` and `value` to values of its types.
 #[inline(never)]
 unsafe fn insert(table: Raw, key: Raw, value: Raw, flags: u64) -> i64 {
     // SAFETY: guaranteed by the caller.
@@ -236,9 +238,10 @@ unsafe fn insert(table: Raw, key: Raw, value: Raw, flags: u64) -> i64 {
             && inner_map(table, PREVIOUS)
                 .is_some_and(|map| !bpf_map_lookup_elem(map, key).is_null())
         {
-            return EEXIST;
+            return NEGATIVE_EEXIST;
         }
-        inner_map(table, CURRENT).map_or(ENOENT, |map| bpf_map_update_elem(map, key, value, flags))
+        inner_map(table, CURRENT)
+            .map_or(NEGATIVE_ENOENT, |map| bpf_map_update_elem(map, key, value, flags))
     }
 }
 
@@ -255,7 +258,7 @@ unsafe fn remove(table: Raw, key: Raw) -> i64 {
 #[inline(always)]
 unsafe fn remove_from_map(table: Raw, index: u32, key: Raw) -> i64 {
     // SAFETY: guaranteed by the caller.
-    unsafe { inner_map(table, index).map_or(ENOENT, |map| bpf_map_delete_elem(map, key)) }
+    unsafe { inner_map(table, index).map_or(NEGATIVE_ENOENT, |map| bpf_map_delete_elem(map, key)) }
 }
 
 #[inline(never)]

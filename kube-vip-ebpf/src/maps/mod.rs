@@ -39,7 +39,7 @@ use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, Slot};
 use kube_vip_common::vip::Vip;
 
 pub use self::flow_tables::*;
-use crate::frame::{Key, numbers, octets};
+use crate::frame::{Key, address_words, octets};
 use crate::helpers::{boot_time, look_up};
 use crate::ingress::loops;
 use crate::{budget, direct_flows, plain, refusal};
@@ -272,17 +272,17 @@ pub fn vip(address: &Address) -> Option<&'static Vip> {
 /// Looks up a frontend (a balanced address and port) by the words of its key: first in the array cache, and then in the
 /// hash map.
 ///
-/// The entry is copied by `whole`, because a pointer into one of two maps would make the verifier walk the rest of the
-/// program twice. Each branch makes its own copy: the Linux 7.3 verifier cannot bound a merged pointer, and restarts
-/// verification.
+/// It returns a copy, because a pointer into either of two maps would make the verifier walk the rest of the program
+/// twice.
 #[inline(always)]
 pub fn frontend(key: [u64; 3]) -> Option<Frontend> {
     if let Some(entry) = cached_frontend(key) {
-        return Some(entry.whole());
+        return Some(entry.copy_by_words());
     }
 
-    let entry = frontend_in_hash_map(key)?.whole();
-    // Keeps LLVM from merging the two copies.
+    let entry = frontend_in_hash_map(key)?.copy_by_words();
+    // Keep LLVM from merging the two copies into one. The Linux 7.3 verifier cannot bound the merged pointer, and would
+    // restart.
     core::hint::black_box(());
     Some(entry)
 }
@@ -294,12 +294,12 @@ pub fn is_frontend(key: [u64; 3]) -> bool {
 }
 
 /// Looks up a frontend in the array cache only, which is faster than the hash map. Returns `None` on a miss or a hash
-/// collision; `expected!` and `decline` mark those paths as cold.
+/// collision; `or_decline!` and `decline` mark those paths as cold.
 #[inline(always)]
 pub fn cached_frontend(key: [u64; 3]) -> Option<&'static Frontend> {
     // A bucket holds the frontend's id plus one, so an empty bucket gives an index beyond the list.
-    let id = plain::expected!(FRONTEND_IDS.get(place(key))).wrapping_sub(1);
-    let listed = plain::expected!(FRONTEND_LIST.get(id));
+    let id = plain::or_decline!(FRONTEND_IDS.get(place(key))).wrapping_sub(1);
+    let listed = plain::or_decline!(FRONTEND_LIST.get(id));
     if is_same_key(listed.key.to_words(), key) { Some(&listed.frontend) } else { plain::decline() }
 }
 
@@ -374,23 +374,26 @@ pub fn node(slot: Slot) -> Option<&'static Node> {
     NODES.get(node_index(slot))
 }
 
-/// Returns the node to which replies for a `block` of 256 outgoing source ports of a VIP must be tunnelled, or `None`
-/// if they need no tunnel. `EGRESS_TUNNELS` has a byte for each block, and the value `FAR` there means that the index
-/// is in `FAR_TUNNELS`.
+/// Returns the index of the node to which replies for a `block` of 256 outgoing source ports of a VIP must be
+/// tunnelled, or `None` if they need no tunnel.
+///
+/// `EGRESS_TUNNELS` has one byte for each block's node index. The value `FAR` means that the index does not fit into
+/// it, and is in `FAR_TUNNELS`.
 #[inline(always)]
 pub fn egress_tunnel(vip: &Address, block: u8) -> Option<u16> {
-    let near_map = (&raw const EGRESS_TUNNELS).cast();
-    let far_map = (&raw const FAR_TUNNELS).cast();
+    let byte_index_map = (&raw const EGRESS_TUNNELS).cast();
+    let wide_index_map = (&raw const FAR_TUNNELS).cast();
     let key = core::ptr::from_ref(vip).cast();
     let block = usize::from(block);
 
     // SAFETY: the key and value types match the map; one element is copied.
-    let tunnels = unsafe { look_up(near_map, key).cast::<Tunnels>().as_ref() }?;
+    let tunnels = unsafe { look_up(byte_index_map, key).cast::<Tunnels>().as_ref() }?;
     let node = match u16::from(tunnels.nodes[block]) {
         FAR => {
             // SAFETY: as above.
-            let far_tunnels = unsafe { look_up(far_map, key).cast::<FarTunnels>().as_ref() }?;
-            far_tunnels[block]
+            let wide_indices =
+                unsafe { look_up(wide_index_map, key).cast::<FarTunnels>().as_ref() }?;
+            wide_indices[block]
         }
         node => node,
     };
@@ -406,7 +409,7 @@ pub fn device_flags(ifindex: u32) -> u32 {
 
 /// The bond or bridge that an interface is a port of, or else the interface itself.
 #[inline(always)]
-pub fn bond_or_self(ifindex: u32) -> u32 {
+pub fn bond_bridge_or_self(ifindex: u32) -> u32 {
     // SAFETY: one word, copied.
     match unsafe { DEVICES.get(ifindex).map_or(0, |device| device.bond) } {
         0 => ifindex,
@@ -417,12 +420,12 @@ pub fn bond_or_self(ifindex: u32) -> u32 {
 /// Returns the slot that session affinity has pinned this client to, if there is one, and otherwise `hashed`, the slot
 /// that its address hashes to.
 #[inline(always)]
-pub fn affinity(client: Address, frontend: u32, hashed: Slot) -> Slot {
+pub fn pinned_slot_or(client: Address, frontend: u32, hashed: Slot) -> Slot {
     if SETTINGS.get(0).is_none_or(|settings| settings.flags & HAS_AFFINITIES == 0) {
         return hashed;
     }
 
-    let [high, low] = numbers(&client.octets);
+    let [high, low] = address_words(&client.octets);
     match lookup_affinity(high, low, frontend) {
         0 => hashed,
         // The pinned slot inherits the hashed slot's flags, which say where older connections may be.
@@ -446,7 +449,7 @@ pub fn clock() -> u32 {
 
 /// Whether records of connections may be missing because they are still being copied from other maps.
 #[inline(always)]
-pub fn takes_over() -> bool {
+pub fn is_upgrade_copying_flows() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & MIGRATING_FLOWS != 0)
 }
 
@@ -458,7 +461,7 @@ pub fn is_cut_off() -> bool {
 
 /// Whether the agents report flows to each other.
 #[inline(always)]
-pub fn replicates() -> bool {
+pub fn replicates_flows() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & REPLICATES != 0)
 }
 
@@ -495,8 +498,11 @@ pub fn clear_filters() {
 /// Words cleared per call. The verifier walks every loop iteration, but checks a global function only once.
 const WORDS_PER_PART: usize = 64;
 
-/// Clears one chunk of [`WORDS_PER_PART`] words in the `FILTER` bitmaps. `part` numbers the chunks of all bitmaps in
-/// sequence. Always returns 0.
+/// Zeroes one part, of [`WORDS_PER_PART`] words, of the bitmaps in `FILTER`, which select the addresses and ports that
+/// kube-vip handles. `part` numbers the parts of all bitmaps in sequence.
+///
+/// This is a global eBPF function, so that the verifier checks its loop only once. Such a function must return a
+/// number, which is always 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn empty_part(part: u32) -> u32 {
@@ -514,7 +520,7 @@ extern "C" fn empty_part(part: u32) -> u32 {
 /// Increments the counter from which the search for a free NAT port derives its next candidate, and returns the
 /// previous value. A race between CPUs only wastes an attempt.
 #[inline(always)]
-pub fn next_try() -> u32 {
+pub fn next_port_attempt() -> u32 {
     let Some(counter) = NAT_PORTS.get_ptr_mut(0) else { return 0 };
     // SAFETY: the element stays allocated, and is a number that is read and written as a whole.
     let attempt = unsafe { counter.read_volatile() };
@@ -525,24 +531,24 @@ pub fn next_try() -> u32 {
 
 /// Saves a first fragment's key for the rest of this program run.
 #[inline(always)]
-pub fn keep_fragment(key: [u64; 5]) {
+pub fn save_fragment_key(key: [u64; 5]) {
     if let Some(kept) = FRAG_KEY.get_ptr_mut(0) {
         // SAFETY: the value is per-CPU, and the program is not preempted before it reads it.
         unsafe { *kept = FragmentKey::from_words(key) };
     }
 }
 
-/// The key saved by [`keep_fragment`].
+/// The key saved by [`save_fragment_key`].
 #[inline(always)]
-pub fn kept_fragment() -> Option<&'static FragmentKey> {
-    // SAFETY: as in `keep_fragment`.
+pub fn saved_fragment_key() -> Option<&'static FragmentKey> {
+    // SAFETY: as in `save_fragment_key`.
     FRAG_KEY.get_ptr(0).map(|kept| unsafe { &*kept })
 }
 
 /// Looks up the result recorded for a first fragment.
 #[inline(always)]
-pub fn fate(key: &FragmentKey) -> Option<Fate> {
-    endpoint(&FRAGS_REF, key)
+pub fn first_fragment_record(key: &FragmentKey) -> Option<Fate> {
+    get_copy(&FRAGS_REF, key)
 }
 
 /// Whether a frontend's allowed source ranges cover a whole prefix. That is given by the two halves of its address, and
@@ -576,7 +582,7 @@ pub fn admits(client: &Client, interval: u32) -> bool {
         return false;
     };
     // Count the new entry, so that the agent enlarges the table in time.
-    budget::spend(Group::Rates);
+    budget::reserve_entry(Group::Rates);
     // Fail open if the insert fails.
     let _ = RATES_REF.insert(client, first_allowance, 0);
     true
