@@ -167,8 +167,11 @@ fn has_kube_vip_status(service: &Service) -> bool {
     service.ingress.iter().all(|entry| entry.address().is_some() && !entry.ports.is_empty())
 }
 
-/// Whether a status `entry` would be lost if it were removed. That is not so for the external address of a gateway that
-/// forwards to the Service, nor for an address whose IP version `spec.loadBalancerIP` has too.
+/// Whether a status `entry` is the Service's only record of an address, so that removing the entry would lose it.
+///
+/// There are two other records: the external address of a gateway that forwards to the Service, and
+/// `spec.loadBalancerIP`. The latter decides the address for its IP version, and so supersedes any entry of that
+/// version.
 fn is_only_in_status(service: &Service, entry: &Ingress) -> bool {
     let Some(address) = entry.address() else { return true };
     if Some(address) == features::external_address(service) {

@@ -7,24 +7,30 @@ use kube_vip_kubernetes::nodes::Nodes;
 use super::link_addresses::LinkAddresses;
 
 /// Up to this size all nodes are probed, which also finds agents that cannot annotate their Node.
-const SMALL_CLUSTER: usize = 32;
+const MAX_PROBED_NODES: usize = 32;
 
-/// Replaces [`SMALL_CLUSTER`] while no agent has annotated its Node, which suggests that none is permitted to.
-const UNANNOTATED_CLUSTER: usize = 250;
+/// Replaces [`MAX_PROBED_NODES`] while no agent has annotated its Node, which suggests that none is permitted to.
+const MAX_PROBED_NODES_IF_UNANNOTATED: usize = 250;
 
 /// Returns the nodes that are assumed to run no kube-vip agent, and so need no liveness probes.
 ///
-/// An agent annotates its Node, and `annotated` lists those nodes. In a small cluster the result is empty, so that
-/// probes also find the agents that lack permission to write the annotation.
-pub(super) fn nodes(own_node: &str, nodes: &Nodes, annotated: &LinkAddresses) -> BTreeSet<String> {
-    let max_probed = if annotated.is_empty() { UNANNOTATED_CLUSTER } else { SMALL_CLUSTER };
+/// An agent annotates its Node, and `annotated_nodes` lists those nodes. In a small cluster the result is empty, so
+/// that probes also find the agents that lack permission to write the annotation.
+pub(super) fn nodes(
+    own_node: &str,
+    nodes: &Nodes,
+    annotated_nodes: &LinkAddresses,
+) -> BTreeSet<String> {
+    // If no Node is annotated, probably no agent has that permission, so a larger cluster is still probed in full.
+    let max_probed =
+        if annotated_nodes.is_empty() { MAX_PROBED_NODES_IF_UNANNOTATED } else { MAX_PROBED_NODES };
     if nodes.len() <= max_probed {
         return BTreeSet::new();
     }
 
     nodes
         .keys()
-        .filter(|name| *name != own_node && !annotated.contains_key(*name))
+        .filter(|name| *name != own_node && !annotated_nodes.contains_key(*name))
         .cloned()
         .collect()
 }

@@ -133,6 +133,7 @@ fn affects_only_backends(slices: &[Arc<Slice>], balancers: &[Arc<LoadBalancer>])
     if !slices.iter().any(|slice| slice.serves()) {
         return false;
     }
+    // Whether kube-vip supports an SCTP port depends on its target port, which the slices may have changed.
     if balancers.iter().any(|balancer| balancer.protocol == Protocol::Sctp) {
         return false;
     }

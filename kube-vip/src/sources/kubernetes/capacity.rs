@@ -83,27 +83,29 @@ pub(crate) fn with_max_flows(limits: &Limits, max_flows: u32) -> Limits {
     Limits { flows: limits.flows.max(max_flows), nat: limits.nat.max(max_flows), ..limits.clone() }
 }
 
-/// Returns the eBPF map sizes for an agent that serves Services. They start from [`default_limits`], and grow to twice
-/// the demand of the `known` Services if that exceeds three quarters of a map.
-pub(super) fn for_services(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
-    let limits = default_limits(limits);
+/// Returns the eBPF map sizes for an agent that serves Services. It raises the `configured` sizes to at least the
+/// defaults. A map that the `known` Services would fill by more than three quarters grows to twice their demand.
+pub(super) fn for_services(configured: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
+    let limits = default_limits(configured);
     let Some((services, slices)) = known else { return limits };
 
     let demand = total_demand(services, slices);
     let frontends = map_size(limits.frontends, demand.frontends);
-    let pod_backends = map_size(for_pods(&limits) as u32, demand.backends);
+    let default_pod_backends = for_pods(&limits) as u32;
+    let pod_backends = map_size(default_pod_backends, demand.backends);
 
     // Each frontend has one more backend entry, for the service proxy.
     Limits { frontends, backends: pod_backends.saturating_add(frontends), ..limits }
 }
 
-/// Predicts whether the cluster has so many Service ports that [`for_services`] will enlarge the eBPF maps. It uses a
-/// quick estimate, long before all Services are listed, and returns false if there is none in time.
+/// Predicts whether the cluster has so many Service ports that [`for_services`] will enlarge the eBPF maps beyond their
+/// default sizes. It uses a quick estimate, long before all Services are listed, and returns false if there is none in
+/// time.
 pub(crate) async fn exceeds_least_limits(manager: &Manager, server: &Access) -> bool {
     const TIMEOUT: Duration = Duration::from_millis(300);
 
     let Some(rules) = &manager.services else { return false };
-    // With a control-plane VIP, the agent may start without the Services.
+    // With a control-plane VIP, the agent may start before the Services are listed, and then uses the default sizes.
     if manager.control_plane.is_some() {
         return false;
     }
@@ -197,11 +199,13 @@ impl Backends {
         let count = port.backends.len();
         let total = self.total + count;
 
-        // Finding the shared backends is costly, so it is put off for as long as all fit even without sharing.
+        // Finding the shared backends is costly, so `self.distinct`, the set of backends without duplicates, is built
+        // only once they no longer fit without sharing.
         let fits_without_sharing = self.distinct.is_none() && total < capacity;
         if fits_without_sharing {
             self.pending.ports.push((port.protocol, Arc::clone(&port.backends)));
         } else {
+            // `total` counts a shared backend once per port, and has its own, higher limit.
             let fits = total < MAX_SHARING_FACTOR * capacity
                 && self.reserve_distinct(port, committed_ports, capacity);
             if !fits {
@@ -223,8 +227,9 @@ impl Backends {
         committed_ports: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
         capacity: usize,
     ) -> bool {
-        let distinct =
-            self.distinct.get_or_insert_with(|| self.pending.deduplicate(committed_ports));
+        let distinct = self
+            .distinct
+            .get_or_insert_with(|| self.pending.collect_backends_in_use(committed_ports));
         let added: Vec<BackendKey> = backend_keys(port.protocol, &port.backends)
             .filter(|key| !distinct.contains(key))
             .collect();
@@ -232,6 +237,7 @@ impl Backends {
             return false;
         }
 
+        // The first set has all backends in use. The pending one has only this Service's additions, for a rollback.
         distinct.extend(&added);
         self.pending.distinct.extend(added);
         true
@@ -245,6 +251,8 @@ impl Backends {
             return;
         }
 
+        // `total` counts a backend once per port. The set of `distinct` backends exists only once room has become
+        // scarce.
         self.total -= pending.total;
         if let Some(distinct) = &mut self.distinct {
             for key in &pending.distinct {
@@ -255,9 +263,10 @@ impl Backends {
 }
 
 impl Pending {
-    /// Returns the set of all backends in use: those of the `committed_ports`, and those of the Service that is being
-    /// added. Notes in `self.distinct` which ones only that Service has, so that they can be rolled back.
-    fn deduplicate(
+    /// Returns the set of all backends in use: those of the `committed_ports`, and those of `self.ports`, which belong
+    /// to the Service that is being added. Notes the backends that only this Service has in `self.distinct`, so that
+    /// they can be rolled back.
+    fn collect_backends_in_use(
         &mut self,
         committed_ports: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
     ) -> HashSet<BackendKey> {

@@ -75,6 +75,8 @@ pub(super) fn config(
         pods: nodes.get(&manager.node).map(|node| pod_cidrs(node, vips)).unwrap_or_default(),
     };
 
+    // The VIP depends on the health check of this node's API server. VRRP runs that check itself, so `election` then
+    // takes it out of `local_server`.
     let mut local_server = local_server(manager, host);
     let election = election(manager, vips, &mut local_server);
 
@@ -89,6 +91,7 @@ pub(super) fn config(
         outlier_detection: manager.outlier_detection,
         announce_interval: manager.announce_interval,
         prometheus_server: manager.prometheus_server,
+        // The setting only restricts what remote clients of the metrics server see.
         prometheus_details: manager.prometheus_details || manager.prometheus_server.is_none(),
         health_check_port: manager.health_check_port,
         xdp_mode: manager.xdp_mode,
@@ -155,6 +158,7 @@ fn vrrp(
         let can_preempt = group.preempt_delay.is_some();
         Tracker {
             name: "API server".to_owned(),
+            // Without `held`, each probe closes its connection instead of keeping it open until the next.
             target: Tracked::Server(address, HealthCheck { held: false, ..check }),
             weight: if can_preempt { -i16::from(group.priority) } else { 0 },
         }
@@ -162,6 +166,7 @@ fn vrrp(
 
     let group =
         Group { vips: vips.to_vec(), track: tracker.into_iter().collect(), ..group.clone() };
+    // The peers are `discovered` from the Kubernetes Nodes, and not configured.
     Election::Vrrp(Box::new(Vrrp { groups: vec![group], secret: None, discovered: true }))
 }
 
@@ -217,8 +222,10 @@ fn configured_check(
     let url: Uri = health.url.parse().ok()?;
     let is_tls = url.scheme_str() == Some("https");
 
+    // Without a CA file, the server's certificate is not verified.
     let trust = health.ca.clone().map_or(Trust::Anybody, Trust::CaFile);
     let path = url.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+    // The remaining settings are those of the default check of `/readyz`.
     let mut probe =
         HttpProbe { path, status: (200, 200), tls: is_tls.then_some(trust), ..readyz() };
 
@@ -231,6 +238,7 @@ fn configured_check(
             probe.host = Some(name.to_owned());
             node_address
         }
+        // With an election, the host must be an IP address. A host name makes the URL unusable.
         ip => ip.parse().ok()?,
     };
 
@@ -345,7 +353,8 @@ fn load_balancer(manager: &Manager, host: &Host, nodes: &Nodes) -> Option<LoadBa
         probe: Probe::Http(readyz()),
         period: balancer.interval,
         timeout: HealthCheck::TCP.timeout.min(balancer.interval),
-        // Each probe's connection stays open, to notice at once when a server stops. One per node is affordable.
+        // Keep each probe's connection open (`held`), to notice at once when a server stops. One per node is
+        // affordable.
         held: true,
         ..HealthCheck::TCP
     };
@@ -353,8 +362,8 @@ fn load_balancer(manager: &Manager, host: &Host, nodes: &Nodes) -> Option<LoadBa
     Some(LoadBalancer {
         forwarding: balancer.forwarding,
         health_check: Some(Box::new(check)),
-        // If the two ports differ and all backends are down, this host's own listener gets the traffic: the API server
-        // may listen on `lb_port` itself while `port` is unset, as in MicroK8s' values.
+        // If the load balancer's port differs from the API servers' configured one, they may really listen on the
+        // former, as on MicroK8s. All backends then look down, so the traffic goes to this host's own listener.
         all_down: if balancer.port == plane.port { AllDown::Keep } else { AllDown::Local },
         ..LoadBalancer::new("control plane".into(), Protocol::Tcp, balancer.port, backends)
     })

@@ -47,13 +47,14 @@ pub(super) fn required_share(
 /// Returns an upper bound on the limited resources that a Service with `vip_count` addresses uses: VIPs, frontends,
 /// backends, source ranges, and Maglev table slots beyond the default size.
 pub(super) fn demand(service: &Service, vip_count: usize, slices: &[Arc<Slice>]) -> Amounts {
+    // A port's backends are shared by all of the Service's addresses, so they count only once.
     let mut backends = 0;
     for slice in slices {
         let served_ports = service.ports.iter().filter(|port| slice.has(port)).count();
         backends += served_ports * slice.backends.len();
     }
 
-    let (table_size, _) = table_size(service);
+    let (table_size, _parse_error) = table_size(service);
     let frontends = vip_count * service.ports.len();
     let source_ranges = frontends * service.source_ranges.len();
     let extra_slots = frontends * capacity::extra_slots(table_size);

@@ -47,7 +47,7 @@ pub(super) struct FeatureSteps {
     /// All Services, as of the last evaluation.
     last_services: Services,
     /// The Services that use a feature.
-    feature_users: Services,
+    services_with_features: Services,
     placeholders: Vec<Name>,
     mistaken_edits: MistakenEdits,
     /// The catalog's last input and output.
@@ -55,27 +55,29 @@ pub(super) struct FeatureSteps {
 }
 
 impl FeatureSteps {
-    /// Prepares all Services for evaluation. Reverts edits that are evidently mistakes, resolves the requests for
-    /// network features such as DHCP, and adds placeholder Services in the agent's `namespace`, with which optional
-    /// features request addresses.
+    /// Prepares all Services for evaluation. Reverts edits that are evidently mistakes, and resolves the requests for
+    /// DHCP and VLANs, for which `network_context` is needed.
+    ///
+    /// An optional feature may need an address of its own, given the `feature_inputs`. It gets a placeholder Service in
+    /// the agent's `namespace` that requests the address.
     pub(super) fn resolve(
         &mut self,
         all: &Services,
-        context: Context<'_>,
-        inputs: Inputs<'_>,
+        network_context: Context<'_>,
+        feature_inputs: Inputs<'_>,
         links: &Links,
         namespace: &str,
     ) -> Resolved {
         let mut all = all.clone();
-        let allowed = interfaces::allowed(context.rules, context.interface);
+        let allowed = interfaces::allowed(network_context.rules, network_context.interface);
         let interfaces = Interfaces { links, allowed: allowed.as_deref() };
         let mistakes = self.mistaken_edits.revert(&mut all, &interfaces);
 
         self.track_feature_users(&all);
-        let mut resolved = network::resolve(&all, &self.feature_users, context);
+        let mut resolved = network::resolve(&all, &self.services_with_features, network_context);
         resolved.warnings.extend(mistakes);
 
-        self.add_placeholders(&mut resolved.services, inputs, namespace);
+        self.add_placeholders(&mut resolved.services, feature_inputs, namespace);
         resolved
     }
 
@@ -86,7 +88,7 @@ impl FeatureSteps {
             let feature_user = change.new.filter(|service| {
                 network::may_use_dhcp_or_vlan(service) || features::is_requested(service)
             });
-            self.feature_users.set(change.key, feature_user.cloned());
+            self.services_with_features.set(change.key, feature_user.cloned());
         }
         self.last_services = all.clone();
     }
@@ -102,14 +104,16 @@ impl FeatureSteps {
         }
     }
 
-    /// Completes `config` after the Services have been evaluated: removes the placeholder Services that
-    /// [`Self::resolve`] has added, and adds the settings and warnings of optional features.
+    /// Completes `config` after the Services have been evaluated. Removes the placeholder Services, which only served
+    /// to request addresses for optional features. Then adds those features' settings and warnings.
+    ///
+    /// `resolved` is the result of [`Self::resolve`]: the rewritten Services, and their DHCP clients and VLANs.
     pub(super) fn apply(
         &mut self,
         config: &mut Config,
         resolved: Resolved,
-        context: Context<'_>,
-        inputs: Inputs<'_>,
+        network_context: Context<'_>,
+        feature_inputs: Inputs<'_>,
     ) {
         // The next incremental evaluation starts from this state.
         self.last = Some((resolved.services.clone(), config.clone()));
@@ -117,8 +121,8 @@ impl FeatureSteps {
         for name in &self.placeholders {
             config.services.remove(name);
         }
-        resolved.apply(config, context);
-        features::configure(&self.feature_users, inputs, config);
+        resolved.apply(config, network_context);
+        features::configure(&self.services_with_features, feature_inputs, config);
     }
 }
 

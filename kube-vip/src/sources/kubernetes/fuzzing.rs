@@ -38,7 +38,7 @@ static MANAGER: LazyLock<Manager> = LazyLock::new(|| {
 });
 
 /// The configuration before any Node is known.
-static ALONE: LazyLock<Config> = LazyLock::new(|| without_services(&Nodes::new()));
+static CONFIG_WITHOUT_NODES: LazyLock<Config> = LazyLock::new(|| without_services(&Nodes::new()));
 
 /// Fuzz target. Applies each line of `bytes` to a model cluster as a Kubernetes API object, and asserts after each that
 /// evaluating the Services with and without the cache gives the same result.
@@ -46,10 +46,11 @@ pub fn cluster(bytes: &[u8]) {
     let mut cluster = Cluster::default();
     let mut cache = Cache::default();
     let mut nodes = Nodes::new();
-    let mut base = ALONE.clone();
+    let mut base = CONFIG_WITHOUT_NODES.clone();
     let mut cached = evaluate(&cluster, base.clone(), &mut cache);
 
     for object in bytes.split(|byte| *byte == b'\n') {
+        // The change counter shows afterwards which EndpointSlices this object has changed. `hear` applies the object.
         let slice_counter = cluster.slices.changes();
         let was_applied = cluster.hear(object);
         if !was_applied {

@@ -58,8 +58,10 @@ impl MistakenEdits {
         self.last_services = services.clone();
     }
 
-    /// Undoes the edits that have made a served Service's interface, VLAN, DHCP or node annotations unusable, so that a
-    /// typo does not take it offline. Changes only the agent's copy in `services`, and returns a warning for each.
+    /// Undoes the edits that have made a served Service's annotations unusable, so that a typo does not take it
+    /// offline. This covers the annotations that choose its interface, VLAN, DHCP settings and nodes.
+    ///
+    /// Changes only the agent's copy in `services`, and returns a warning for each.
     pub(super) fn revert(
         &mut self,
         services: &mut Services,
@@ -68,7 +70,7 @@ impl MistakenEdits {
         self.record_edits(services);
 
         let mut warnings = Vec::new();
-        // A Service's previous version is put back into the map only if it repairs a mistake in the current one.
+        // `self.previous` is emptied here. It gets a version back only if that repairs a mistake in the current one.
         for (name, previous) in std::mem::take(&mut self.previous) {
             let Some(service) = services.get(&name) else { continue };
             let was_recreated = service.uid != previous.uid;

@@ -75,6 +75,7 @@ impl Corrector {
                     continue;
                 }
 
+                // Each agent knows its node's real addresses. Go on only if the kubelet has reported a different one.
                 let Some(own_address) = self.conflicting_agent_address(name, node, reported) else {
                     continue;
                 };

@@ -15,6 +15,7 @@ type HostPrefixes = BTreeMap<String, BTreeSet<IpNet>>;
 /// not woken by changes to those.
 pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links> {
     let all = links.borrow_and_update().clone();
+    // A /32 or /128 address counts as a VIP. Those present at startup are kept, because they may be the node's own.
     let at_startup = host_prefixes(&all);
     let (sender, receiver) = watch::channel(without_vips(&all, &at_startup));
 

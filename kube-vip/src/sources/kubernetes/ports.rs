@@ -84,20 +84,21 @@ pub(super) fn unusable_endpoints(
         return None;
     }
 
-    // Cilium's Ingress and Gateway create a dummy endpoint for a Service without a selector, and intercept its packets
-    // on each node.
+    // Cilium's Ingress and Gateway intercept a Service's packets on each node. Such a Service has no selector, and a
+    // dummy endpoint with none of the Service's port names.
     let has_placeholder =
         service.selector.is_empty() && slices.iter().any(|slice| slice.lacks_service_ports());
-    // `Omission::Room` means that a slice was dropped because it is over quota.
+    let is_over_quota = |slice: &Arc<Slice>| slice.lacks == Some(Omission::Room);
     let cause = if has_placeholder {
         "its endpoints have none of its port names"
-    } else if slices.iter().any(|slice| slice.lacks == Some(Omission::Room)) {
+    } else if slices.iter().any(is_over_quota) {
         "its endpoints exceed a limit"
     } else {
         return None;
     };
 
     let text = format!("it is left to the service proxy, because {cause}");
+    // `waits` keeps this from being logged as a warning.
     Some(ServiceCondition { reason: ServiceCondition::DELEGATED, text, waits: true })
 }
 

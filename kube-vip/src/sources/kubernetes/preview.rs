@@ -38,18 +38,19 @@ pub(crate) async fn preview_admission(
     services: &Services,
     policy: &Policy,
 ) -> Admitted {
-    let mut admitted = Admitted::default();
-    let Some(rules) = &manager.services else { return admitted };
+    let mut prediction = Admitted::default();
+    let Some(rules) = &manager.services else { return prediction };
 
     let node_watch = None;
     let claims = Claims::start(server, manager, node_watch);
     let mut cluster = claims.cluster_state();
     let _ = timeout(LIST_TIMEOUT, cluster.wait_for(|state| state.is_synced)).await;
 
-    admitted.reserved.extend(cluster.borrow().control_planes.keys());
-    admitted.reserved.extend(server.server().as_deref().and_then(server_address));
-    admitted.reserved.extend(nodes.values().flat_map(|node| &node.addresses));
+    prediction.reserved.extend(cluster.borrow().control_planes.keys());
+    prediction.reserved.extend(server.server().as_deref().and_then(server_address));
+    prediction.reserved.extend(nodes.values().flat_map(|node| &node.addresses));
 
+    // This is no node, so there are no interfaces, no addresses on them, and no `NetworkUnavailable` condition.
     let links = &Links::new();
     let namespace = &rules.lease.fallback_namespace;
     let inputs = AdmissionInputs {
@@ -65,16 +66,16 @@ pub(crate) async fn preview_admission(
         pools: Some(Pools { policy, manager, rules, links, namespace, lacks_network: false }),
     };
 
-    // Endpoints play no part in a refusal.
+    // Endpoints play no part in a refusal. Without `only_addresses`, the check covers all Services.
     let no_slices = Slices::default();
     let only_addresses = None;
     for service in claims.admit(services, &no_slices, &inputs, only_addresses).refused {
-        // A condition that `waits` is only temporary.
+        // `troubles` are the Service's conditions. One that `waits` is only temporary.
         if let Some(refusal) = service.troubles.into_iter().find(|condition| !condition.waits) {
-            admitted.refusals.insert(service.name, refusal.text);
+            prediction.refusals.insert(service.name, refusal.text);
         }
     }
-    admitted
+    prediction
 }
 
 /// Builds the configuration that the agent would start with on a host with these `links`, before it has contacted the
@@ -83,6 +84,7 @@ pub(crate) async fn preview(manager: &Manager, links: &Links) -> anyhow::Result<
     let uplinks = uplink::find(manager, links).await?;
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
 
+    // The host's own addresses are those of its main uplink, except VIPs and /32, /128, loopback and link-local ones.
     let mut addresses = Vec::new();
     if let Some(uplink) = links.get(&uplinks.first) {
         for address in &uplink.addresses {
@@ -92,6 +94,7 @@ pub(crate) async fn preview(manager: &Manager, links: &Links) -> anyhow::Result<
         }
     }
 
+    // `device` is one such as `lo` that only holds addresses, if that is configured.
     let host = Host { interface: uplinks.first, addresses, device: uplinks.device };
     Ok(control_plane::config(manager, vips, &host, &Nodes::default())?)
 }

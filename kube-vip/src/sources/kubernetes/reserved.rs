@@ -27,12 +27,14 @@ impl Reserved {
     /// the API server's address, the network and broadcast addresses of this node's subnets, and the nodes' addresses
     /// on additional interfaces.
     pub fn addresses(&self, nodes: &watch::Receiver<Option<Nodes>>) -> Vec<IpAddr> {
+        // The control plane's VIPs are given as DNS names or as addresses.
         let mut reserved = control_plane::resolved_vips(&self.manager, &self.names.borrow());
         if let Some(plane) = &self.manager.control_plane {
             reserved.extend(&plane.vips);
         }
         reserved.extend(self.cluster.borrow().control_planes.keys());
-        reserved.extend(self.server.server().as_deref().and_then(server_address));
+        let api_server_url = self.server.server();
+        reserved.extend(api_server_url.as_deref().and_then(server_address));
 
         for link in self.links.borrow().values() {
             for subnet in &link.addresses {
@@ -45,7 +47,9 @@ impl Reserved {
         }
 
         if let Some(nodes) = &*nodes.borrow() {
-            let published = link_addresses::published(nodes, &LinkAddresses::new());
+            // Only the Nodes' current annotations count here.
+            let last_known = LinkAddresses::new();
+            let published = link_addresses::published(nodes, &last_known);
             reserved.extend(published.into_values().flatten());
         }
         reserved

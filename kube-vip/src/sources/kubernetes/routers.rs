@@ -13,9 +13,10 @@ use crate::settings::{Bgp, router_address, system as parse_as_number};
 use crate::sources::links::Links;
 use crate::text::{quote, words};
 
-/// Returns this node's BGP sessions: with the routers in its Node's annotations, and with those from the Secret and the
-/// settings whose node selector matches. If a router occurs twice, the first wins. Also returns a notice if an
-/// annotation is missing or invalid.
+/// Returns this node's BGP sessions, and a notice if a Node annotation is missing or invalid.
+///
+/// The routers come from its Node's annotations, from the Secret, and from the settings. The last two count only if
+/// their node selector matches. If a router occurs twice, the first wins.
 pub(super) fn peerings(
     bgp: &Bgp,
     speaker: &Speaker,
@@ -24,6 +25,7 @@ pub(super) fn peerings(
 ) -> (Vec<Peering>, Option<String>) {
     let mut peerings = Vec::new();
     let mut notice = None;
+    // The setting `bgp.annotations` is the prefix of the annotations' keys.
     if let Some(prefix) = &bgp.annotations
         && let Some(node) = node
     {
@@ -113,6 +115,7 @@ impl Annotations<'_> {
     /// annotations with a common prefix. `default_speaker` supplies the local settings that a group does not override.
     fn peerings(&self, bgp: &Bgp, default_speaker: &Speaker) -> Result<Vec<Peering>, String> {
         let mut peerings = Vec::new();
+        // `all` has the Node's annotations. `group_of` returns `None` for every key but a `peer-ip`.
         for group in self.all.keys().filter_map(|key| self.group_of(key)) {
             let speaker = self.speaker(group, default_speaker)?;
             for router in self.routers(group)? {
@@ -140,6 +143,8 @@ impl Annotations<'_> {
 
     /// Returns the local BGP settings for one `group` of Node annotations: `default_speaker`, with the annotated AS
     /// number and source address. An IPv4 source address is also the router ID.
+    ///
+    /// `group` is the prefix that the annotations' names share, such as `bgp-peers-0-` in `bgp-peers-0-src-ip`.
     fn speaker(&self, group: &str, default_speaker: &Speaker) -> Result<Speaker, String> {
         let source = self.read(group, "src-ip", router_address)?;
         let router_id = match source {

@@ -37,7 +37,7 @@ pub(super) struct SecretRouters {
 /// Adds the settings for announcing VIPs by routes to `config`: the BGP sessions, the kernel routing table, and the
 /// source ports for NAT. If the agent announces no routes, this only records whether it may mix ARP and BGP.
 ///
-/// `address_device` is `vip_interface`, if that is a device such as `lo` which holds addresses but carries no traffic.
+/// `address_device` is a configured device, such as `lo`, that holds addresses but carries no traffic.
 ///
 /// # Errors
 /// `bgp_routerinterface` has no IPv4 address.
@@ -76,7 +76,9 @@ pub(super) fn add(
         peerings,
         table,
         drained: read_drain_annotation(snapshot, &mut config.notices),
+        // Until the Nodes are listed, this host's load-balancing tables may differ from the others'.
         awaits_hosts: snapshot.awaits_nodes,
+        // Whether VIPs on `lo` get global instead of host scope.
         global_scope: manager.global_scope,
     });
 
@@ -165,10 +167,11 @@ fn parse_secret(secret: Option<&Values>, bgp: &Bgp) -> Result<Vec<Router>, Vec<S
     settings::routers(&text, bgp.other_family)
 }
 
-/// Returns the device that control-plane VIPs are assigned to. As in Go kube-vip, this is `vip_interface`, which in
-/// routed modes defaults to `lo` unless `manager.attaches` asks for the uplink.
+/// Returns the device that control-plane VIPs are assigned to: the interface that carries their traffic
+/// (`Holding::Interface`), or a device such as `lo` that carries none (`Holding::Device`).
 ///
-/// `address_device` is `vip_interface`, if that is a device such as `lo` which carries no traffic.
+/// As in Go kube-vip, routed modes default to `lo`, unless `vip_interface` is set or `manager.attaches` asks to put
+/// routed VIPs on the interface. `address_device` is set if `vip_interface` names a device without traffic.
 pub(super) fn control_plane_vip_device(
     manager: &Manager,
     address_device: Option<&String>,
@@ -184,15 +187,17 @@ pub(super) fn control_plane_vip_device(
     }
 }
 
-/// Returns the device that routed Service VIPs are assigned to. As in Go kube-vip, they are not assigned unless
-/// `manager.attaches` asks for it, since that would expose the node's own ports on each of them.
+/// Returns the device that routed Service VIPs are assigned to, if any.
 ///
-/// `address_device` is `vip_interface`, if that is a device such as `lo` which carries no traffic.
+/// An assigned VIP exposes the node's own ports. So as in Go kube-vip, routed VIPs are assigned only if the setting
+/// `manager.attaches` asks for it. `address_device` is set if `vip_interface` names a device without traffic, such as
+/// `lo`.
 pub(super) fn service_vip_device(manager: &Manager, address_device: Option<&String>) -> Holding {
     if may_route(manager) && !manager.attaches {
         return Holding::Nowhere;
     }
 
+    // For Services, `vip_servicesinterface` takes precedence over `vip_interface`.
     let has_services_interface =
         manager.services.as_ref().is_some_and(|services| services.interface.is_some());
     match address_device {

@@ -21,8 +21,8 @@ impl Throttle {
     /// Returns how long to pause after an evaluation that followed an `idle` period, and took `elapsed` wall time and
     /// `cpu` time.
     ///
-    /// This is a leaky bucket: working time adds to a debt, which idle time pays off. There is no pause while the debt
-    /// is below [`BURST`], so isolated changes are handled at once.
+    /// This is a leaky bucket: working time adds to a debt, and each second of it takes `PAUSE_FACTOR` seconds of idle
+    /// time to pay off. There is no pause while the debt is below [`BURST`], so isolated changes are handled at once.
     pub(super) fn pause(&mut self, idle: Duration, elapsed: Duration, cpu: Duration) -> Duration {
         // Time spent waiting for a CPU does not count, because it has delayed the change enough.
         let busy = elapsed.min(cpu);
@@ -30,7 +30,8 @@ impl Throttle {
         let pause = self.debt.saturating_sub(BURST) * PAUSE_FACTOR;
 
         // Forget any debt beyond the longest pause.
-        self.debt = self.debt.min(BURST + MAX_PAUSE / PAUSE_FACTOR);
+        let debt_at_max_pause = BURST + MAX_PAUSE / PAUSE_FACTOR;
+        self.debt = self.debt.min(debt_at_max_pause);
         pause.min(MAX_PAUSE)
     }
 }

@@ -31,6 +31,8 @@ pub(super) struct Uplinks {
 
 /// Selects the uplinks, which are the interfaces that carry VIP traffic, from the settings or else from the routing
 /// table.
+///
+/// In the result, `first` is the main uplink, and `device` a configured one such as `lo` that only holds addresses.
 pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Uplinks> {
     if !manager.mode.is_routed() {
         return Ok(Uplinks {

@@ -165,7 +165,8 @@ impl OwnedSnapshot {
 
 impl ClusterWatches {
     /// Starts the watches of Nodes, Services, EndpointSlices, address pools, the BGP Secret and DNS names, as far as
-    /// the settings need them. With an `identity`, also starts the detection of other load balancers.
+    /// the settings need them. Given this installation's `identity`, it also starts the detection of other load
+    /// balancers.
     pub(super) fn start(
         server: &Access,
         manager: &Manager,
@@ -184,6 +185,7 @@ impl ClusterWatches {
 
         // Later stages read a version of the Services in which those of other load balancers are marked.
         let mut services = listed_services.clone();
+        // `taken_leases` reports which of our usual Leases another load balancer uses.
         let (taken_sender, taken_leases) = watch::channel(TakenLeases::default());
         if let Some(identity) = identity
             && let Some(listed) = listed_services.clone()
@@ -203,6 +205,7 @@ impl ClusterWatches {
 
         let secret = follow_bgp_secret(server, manager);
         let own_node = follow_own_node(server, manager);
+        // The DNS names to resolve are sent through `wanted`.
         let (wanted, to_resolve) = watch::channel(Wanted::new());
 
         Self {
@@ -220,6 +223,7 @@ impl ClusterWatches {
             last_snapshot: None,
             names: dns::follow(dns_mode(manager), to_resolve),
             wanted,
+            // The API server may depend on a control-plane VIP. And without Services, there are none to wait for.
             may_start_without_lists: manager.control_plane.is_some() || manager.services.is_none(),
         }
     }
@@ -263,6 +267,8 @@ impl ClusterWatches {
         let is_listed = self.wait_for_lists_with_timeout(server).await;
         if !is_listed {
             let is_restored = server.saved().restore().await;
+            // Restoring fills the watches from disk. It is usable if that included the Services, or if this agent can
+            // start without them because it has a control-plane VIP or serves no Services.
             if is_restored && (self.may_start_without_lists || self.has_listed_services()) {
                 self.wait_for_restored_state(server).await;
                 return;
@@ -273,6 +279,7 @@ impl ClusterWatches {
             }
         }
 
+        // `listed_services` are all Services, before those of other load balancers are marked.
         if let Some(receiver) = &self.listed_services
             && let Some(services) = &*receiver.borrow()
         {
@@ -303,6 +310,7 @@ impl ClusterWatches {
     /// After saved state has been restored from disk, waits until the watches that are derived from it have a value:
     /// the corrected Nodes, and the address pools' policy.
     async fn wait_for_restored_state(&mut self, server: &Access) {
+        // `nodes` is the corrected copy of `reported_nodes`, so it gets a value only if that has one.
         if has_value(&self.reported_nodes) {
             wait_until_listed(&mut self.nodes).await;
         }
@@ -313,6 +321,8 @@ impl ClusterWatches {
             self.needs_policy = false;
         }
 
+        // An agent with Services and no control-plane VIP keeps waiting. This returns at once if `needs_policy` is
+        // false.
         if !self.may_start_without_lists {
             self.wait_for_policy().await;
         }
@@ -321,6 +331,7 @@ impl ClusterWatches {
     /// Waits until the Nodes, Services, EndpointSlices and address pools have been listed, as far as they are watched.
     /// An agent without Services also waits for its own Node and the BGP Secret.
     async fn wait_until_all_listed(&mut self) {
+        // `listed_services` come straight from the API server. `services` are a filtered copy, which may come later.
         tokio::join!(
             wait_until_listed(&mut self.nodes),
             wait_until_listed(&mut self.listed_services),
@@ -382,21 +393,23 @@ impl ClusterWatches {
         let nodes = self.nodes.as_mut().map(watch::Receiver::borrow_and_update);
         let services = self.services.as_mut().map(watch::Receiver::borrow_and_update);
         let slices = self.slices.as_mut().map(watch::Receiver::borrow_and_update);
-        let names = self.names.borrow_and_update();
+        let dns_names = self.names.borrow_and_update();
         let own_node = self.own_node.as_mut().map(watch::Receiver::borrow_and_update);
         let secret = self.secret.as_mut().map(watch::Receiver::borrow_and_update);
         let policy = self.pools.policy.borrow_and_update();
 
         // Services are withheld until the address pools are known, because those may limit how they are announced.
         let awaits_policy = self.needs_policy && policy.is_none();
-        let services = if awaits_policy { None } else { value(&services).zip(value(&slices)) };
+        let services_and_slices =
+            if awaits_policy { None } else { value(&services).zip(value(&slices)) };
 
         // Remember the Services and the EndpointSlices' change counter, to find the next changes.
-        let current = services.map(|(services, slices)| (services.clone(), slices.changes()));
+        let current =
+            services_and_slices.map(|(services, slices)| (services.clone(), slices.changes()));
         let previous = std::mem::replace(&mut self.last_snapshot, current);
 
         // Only changes of Nodes, Services and EndpointSlices can be evaluated incrementally.
-        let affects_all = names.has_changed()
+        let affects_all = dns_names.has_changed()
             || policy.has_changed()
             || has_changed(&own_node)
             || has_changed(&secret);
@@ -406,10 +419,12 @@ impl ClusterWatches {
             // This node's own object counts too, or a drained node would announce routes briefly after each start.
             awaits_nodes: awaits_list(&nodes) || awaits_list(&own_node),
             has_changed_nodes: has_changed(&nodes),
+            // `value` is `None` until a watch has listed its objects. The inner option is `None` if the object is
+            // missing.
             own_node: value(&own_node).and_then(Option::as_ref),
             secret: value(&secret).map(Option::as_ref),
             policy: policy.as_ref().unwrap_or(&NO_POLICY),
-            ..Snapshot::new(value(&nodes).unwrap_or(&NO_NODES), services, &names)
+            ..Snapshot::new(value(&nodes).unwrap_or(&NO_NODES), services_and_slices, &dns_names)
         };
         evaluate(&snapshot, delta)
     }
@@ -485,7 +500,8 @@ fn dns_mode(manager: &Manager) -> DnsMode {
     let serves_only_control_plane = manager.services.is_none();
     let gets_address_by_dhcp = manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
 
-    // A node that has no record of the DHCP leases must find the addresses of both IP versions in DNS.
+    // An agent without Services may have no record of the DHCP leases, and then takes the leased addresses from DNS. If
+    // there is a DHCPv6 lease, it therefore asks for both IP versions.
     if serves_only_control_plane && gets_address_by_dhcp && manager.dhcp.families.ipv6 {
         return DnsMode::Dual;
     }

@@ -67,8 +67,8 @@ pub(super) fn saved(server: &Access, manager: &Manager) -> Option<Part<SavedTunn
     }
 }
 
-/// Spawns a task that polls the Secret with the WireGuard tunnels, and returns a channel with the result. In other
-/// modes the channel stays empty.
+/// Spawns a task that polls the Secret with the WireGuard tunnels, and returns a channel with the result. Outside
+/// WireGuard mode, the channel stays empty.
 ///
 /// First restores the `saved` tunnels, or else tries once to read the Secret, so that the first configuration usually
 /// has them.
@@ -83,10 +83,11 @@ pub(super) async fn follow(
     };
 
     let mut reader = Reader::new(server, manager, namespace, networks, saved);
+    // `saved` has a value already if the agent has loaded its saved state from disk.
     let is_restored = reader.restore();
     if !is_restored {
         let is_read = reader.read().await;
-        // Without the API server, fall back on the state that an earlier agent has saved.
+        // Without the API server, load that state from disk. This fills `saved`, so the reader can try again.
         if !is_read && server.saved().exists() && server.saved().restore().await {
             reader.restore();
         }
@@ -180,7 +181,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// A reader of the Secret in `namespace` that has no tunnels yet.
+    /// Creates a reader for the Secret in `namespace`. The reader starts without any tunnels.
     fn new(
         server: &Access,
         manager: &Manager,
@@ -198,6 +199,7 @@ impl Reader {
             options: BTreeMap::new(),
             warnings: Vec::new(),
             errors: Vec::new(),
+            // Only an agent with a control-plane VIP tracks the API servers. For others this stays `None`.
             api_servers: manager.control_plane.as_ref().map(|_| Vec::new()),
         }
     }
@@ -358,6 +360,7 @@ async fn resolve_endpoint(tunnel: &mut Tunnel) -> Result<(), String> {
         Err(_) => return Err(resolve_error(tunnel, "timeout")),
     };
 
+    // `tunnel.vip` is an address with a prefix length, and so also gives the tunnel's own network.
     let best = addresses
         .into_iter()
         .filter(|address| !address.is_unspecified() && !tunnel.vip.contains(address))

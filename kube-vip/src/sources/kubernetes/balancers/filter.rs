@@ -19,35 +19,36 @@ pub(super) struct Filter {
     identity: Identity,
     pub(super) competitors: OtherBalancers,
     /// The addresses that this installation held at the last survey.
-    pub(super) held_addresses: BTreeSet<IpAddr>,
+    pub(super) addresses_we_hold: BTreeSet<IpAddr>,
     /// The Services that wait for a survey.
     pub(super) awaiting_survey: BTreeSet<Name>,
-    pub(super) unmarked_services: Services,
+    pub(super) listed_services: Services,
     /// The marked copies of the Services that are left to other load balancers.
     left_to_others: BTreeMap<Name, Arc<Service>>,
     /// All Services, with the marked copies in place of their originals.
-    pub(super) marked_services: Services,
+    pub(super) filtered_services: Services,
 }
 
 impl Filter {
+    /// Creates a filter that decides which Services to leave to other load balancers. It knows none of either yet.
     pub(super) fn new(identity: Identity) -> Self {
         Self {
             identity,
             competitors: OtherBalancers::new(),
-            held_addresses: BTreeSet::new(),
+            addresses_we_hold: BTreeSet::new(),
             awaiting_survey: BTreeSet::new(),
-            unmarked_services: Services::new(),
+            listed_services: Services::new(),
             left_to_others: BTreeMap::new(),
-            marked_services: Services::new(),
+            filtered_services: Services::new(),
         }
     }
 
     /// Takes the current Services, and decides for each changed one whether to leave it to another load balancer.
     ///
-    /// A survey is a search of the cluster for other load balancers. `is_survey_outdated` says that one may have been
-    /// installed since the last survey.
+    /// A survey is a search of the cluster for other load balancers. `is_survey_outdated` says that such a load
+    /// balancer may have been installed since the last survey.
     pub(super) fn set_services(&mut self, services: &Services, is_survey_outdated: bool) {
-        let old_services = std::mem::replace(&mut self.unmarked_services, services.clone());
+        let old_services = std::mem::replace(&mut self.listed_services, services.clone());
         for change in old_services.changes(services) {
             let Some(service) = change.new else {
                 // The Service has been deleted.
@@ -61,18 +62,18 @@ impl Filter {
             if self.needs_survey(old.map(|old| &**old), service, is_survey_outdated) {
                 self.awaiting_survey.insert(change.key.clone());
             }
-            self.update_mark(change.key, service);
+            self.filter_service(change.key, service);
         }
-        self.update_marked_services();
+        self.rebuild_filtered_services();
     }
 
     /// Decides again for every Service whether to mark it as left to another load balancer. Call this when the list of
     /// competing load balancers has changed.
-    pub(super) fn update_all_marks(&mut self) {
-        for (name, service) in self.unmarked_services.clone().iter() {
-            self.update_mark(name, service);
+    pub(super) fn filter_all_services(&mut self) {
+        for (name, service) in self.listed_services.clone().iter() {
+            self.filter_service(name, service);
         }
-        self.update_marked_services();
+        self.rebuild_filtered_services();
     }
 
     /// Returns which of the two election Leases, for serving Services and for allocating addresses, belong to Go
@@ -94,9 +95,9 @@ impl Filter {
     }
 
     /// Rebuilds the list of all Services, in which those that are left to other load balancers carry a mark.
-    fn update_marked_services(&mut self) {
-        self.marked_services = self.unmarked_services.clone();
-        self.marked_services.extend(self.left_to_others.clone());
+    fn rebuild_filtered_services(&mut self) {
+        self.filtered_services = self.listed_services.clone();
+        self.filtered_services.extend(self.left_to_others.clone());
     }
 
     /// Whether a changed Service must wait for a survey, which is a search for other load balancers, because it may
@@ -107,20 +108,22 @@ impl Filter {
             return false;
         }
 
+        // Another load balancer has written the status. A survey is needed if it has only just done so, and is unknown.
         if let Some(writer) = self.identity.foreign_status_writer(new) {
-            let is_new_writer = old.and_then(Balancer::of_status).as_ref() != Some(&writer);
+            let old_writer = old.and_then(Balancer::of_status);
+            let is_new_writer = old_writer.as_ref() != Some(&writer);
             return is_new_writer && !self.competitors.contains_key(&writer);
         }
 
         // Any load balancer may take a new Service without a class. But agents that may be replacing Go kube-vip, the
         // older implementation, serve such a Service without waiting.
         let is_new_without_class = old.is_none() && new.class.is_none();
-        is_new_without_class && is_survey_outdated && !self.identity.may_have_go_manifest()
+        is_new_without_class && is_survey_outdated && !self.identity.may_replace_go_kube_vip()
     }
 
     /// Decides whether to leave a Service to another load balancer. If so, stores a copy of it in `left_to_others`,
     /// with annotations that make the agent ignore it and give the reason. If not, removes any such copy.
-    fn update_mark(&mut self, name: &Name, service: &Service) {
+    fn filter_service(&mut self, name: &Name, service: &Service) {
         let Some((code, text)) = self.reason_to_leave(name, service) else {
             self.left_to_others.remove(name);
             return;
@@ -145,13 +148,14 @@ impl Filter {
         if self.competitors.is_empty() && !awaits_survey {
             return None;
         }
-        if !self.identity.selects(service) || self.is_held_by_us(service) {
+        if !self.identity.selects(service) || self.has_address_we_hold(service) {
             return None;
         }
 
-        let is_served = was_served(&self.marked_services, name, service);
-        let Some((balancer, competitor)) = self.competitor_for(service) else {
-            if awaits_survey && !is_served {
+        // `filtered_services` is this filter's last output. `presence` is what is known about the other `balancer`.
+        let was_already_served = was_served(&self.filtered_services, name, service);
+        let Some((balancer, presence)) = self.competitor_for(service) else {
+            if awaits_survey && !was_already_served {
                 let text = "checking whether another load balancer takes it";
                 return Some((Code::AddressPending, text.to_owned()));
             }
@@ -159,19 +163,19 @@ impl Filter {
         };
 
         // A Service that this installation already serves normally stays with it.
-        if is_served && !self.must_hand_back(balancer, competitor) {
+        if was_already_served && !self.must_hand_back(balancer, presence) {
             return None;
         }
 
         // Go kube-vip, the older implementation, announces the addresses in its annotation even if another controller
         // writes the status. Agents that replace it do the same.
-        if self.identity.may_have_go_manifest()
+        if self.identity.may_replace_go_kube_vip()
             && !balancer.is_kube_vip()
             && service.has_own_addresses()
         {
             return None;
         }
-        Some(self.explain_leaving(service, competitor))
+        Some(self.explain_leaving(service, presence))
     }
 
     /// Whether even the Services that these agents already serve must go to the competing load `balancer`.
@@ -180,20 +184,20 @@ impl Filter {
     /// suspected to run. It has been holding those Leases, so these agents were only its standbys.
     fn must_hand_back(&self, balancer: &Balancer, competitor: &Presence) -> bool {
         let shares_leases = competitor.has_our_lease
-            || (self.identity.may_have_go_manifest() && *balancer == Balancer::KubeVip);
+            || (self.identity.may_replace_go_kube_vip() && *balancer == Balancer::KubeVip);
         shares_leases && competitor.state != State::Suspected
     }
 
     /// Whether an agent of this installation holds one of the Service's addresses, either from its status or from its
     /// annotation. A Service with an empty status is not being served, even if it asks for such an address.
-    pub(super) fn is_held_by_us(&self, service: &Service) -> bool {
+    pub(super) fn has_address_we_hold(&self, service: &Service) -> bool {
         if service.ingress.is_empty() {
             return false;
         }
 
         let requested = annotated(service).filter_map(|address| address.parse().ok());
         let mut addresses = in_status(service).chain(requested);
-        addresses.any(|address| self.held_addresses.contains(&address))
+        addresses.any(|address| self.addresses_we_hold.contains(&address))
     }
 
     /// Returns the other load balancer that serves a Service or will take it, with what is known about that balancer.

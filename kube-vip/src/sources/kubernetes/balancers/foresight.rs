@@ -42,9 +42,10 @@ pub(crate) async fn predict_other_balancers(
     nodes: Nodes,
 ) -> Result<BalancerPrediction> {
     let mut cluster = Cluster { services, nodes, ..Cluster::default() };
-    let mut surveyor = Surveyor::new(server.clone(), identity.clone(), None);
+    let mut surveyor =
+        Surveyor::new(server.clone(), identity.clone(), /* links to probe on */ None);
 
-    // Search the cluster for other load balancers.
+    // Search the cluster for other load balancers (a "survey"), until it is clear which of them are running.
     let mut survey = surveyor.survey(&cluster).await?;
     while SurveyAnalysis::new(identity, &cluster, &survey).has_unconfirmed_balancer() {
         sleep(RETRY_INTERVAL).await;
@@ -60,14 +61,16 @@ pub(crate) async fn predict_other_balancers(
     }
     update_tracker(identity, &mut tracker, &filter, &mut cluster, &survey);
 
+    // `balancers` are those found just now, and `competitors` those that take Services. A competitor that is only
+    // remembered is marked as stopped, and added to `balancers`.
     let mut balancers = SurveyAnalysis::new(identity, &cluster, &survey).detected_balancers();
     filter.competitors = tracker.balancers();
     add_unseen_as_stopped(&mut filter.competitors, &mut balancers);
 
     // Decide for each Service whether it is left to another load balancer.
-    filter.unmarked_services = cluster.services;
-    filter.held_addresses = survey.held_addresses;
-    filter.update_all_marks();
+    filter.listed_services = cluster.services;
+    filter.addresses_we_hold = survey.addresses_we_hold;
+    filter.filter_all_services();
 
     Ok(summarize(identity, filter, balancers))
 }
@@ -87,8 +90,9 @@ fn add_unseen_as_stopped(competitors: &mut OtherBalancers, detected: &mut OtherB
 /// Builds the prediction for `kube-vip preflight` from a `filter` that has decided which Services are left to other
 /// load balancers. `balancers` are all that were found, whether or not they compete for Services.
 fn summarize(identity: &Identity, filter: Filter, balancers: OtherBalancers) -> BalancerPrediction {
+    // The filter's output has all Services too, but annotates those that are left to other load balancers.
     let already_served =
-        filter.unmarked_services.iter().filter(|(_, service)| filter.is_held_by_us(service));
+        filter.listed_services.iter().filter(|(_, service)| filter.has_address_we_hold(service));
     let own_class = &identity.rules.class.name;
     // If another load balancer takes the Services without a class, a Service needs a class to reach these agents.
     let needs_class =
@@ -102,6 +106,6 @@ fn summarize(identity: &Identity, filter: Filter, balancers: OtherBalancers) -> 
         balancers: balancers.into_values().collect(),
         needs_class,
         is_class_taken,
-        services: filter.marked_services,
+        services: filter.filtered_services,
     }
 }

@@ -56,7 +56,7 @@ impl Identity {
 
     /// Whether these agents may run from a manifest that was written for Go kube-vip, the older implementation. They
     /// then replace its agents one by one, and may have only its RBAC permissions.
-    pub(super) fn may_have_go_manifest(&self) -> bool {
+    pub(super) fn may_replace_go_kube_vip(&self) -> bool {
         self.takeover == Takeover::Implied
     }
 
@@ -90,10 +90,11 @@ impl Identity {
 
         match balancer {
             Balancer::Metallb => replaces_metallb,
-            // An unknown controller may be the cluster's address allocator. Go kube-vip announces whatever such a
-            // controller writes into a status, so agents that stand in for it and allocate nothing do the same.
+            // An unknown controller may be the cluster's address allocator. Agents that replace MetalLB assume so. So
+            // do agents that replace Go kube-vip and allocate nothing, because Go kube-vip announces any address that a
+            // controller writes into a status.
             Balancer::Other(_) => {
-                replaces_metallb || (self.may_have_go_manifest() && !self.allocates())
+                replaces_metallb || (self.may_replace_go_kube_vip() && !self.allocates())
             }
             // kube-vip-cloud-provider only allocates addresses. It competes with these agents' own allocator, unless
             // both serve the same Services and take turns through one Lease, as in an installation without a name.
@@ -107,7 +108,7 @@ impl Identity {
     }
 
     /// The name of the Lease object whose annotations hold one of this installation's stores.
-    pub(super) fn lease_of_store(&self, store: &str) -> LeaseName {
+    pub(super) fn store_lease_name(&self, store: &str) -> LeaseName {
         LeaseName { namespace: self.namespace.clone(), name: self.installation.store(store) }
     }
 }

@@ -16,7 +16,8 @@ use crate::config::Config;
 use crate::status::condition::{Code, Condition};
 
 /// Finds the load balancers that also handle Services which these agents already serve, typically because they were
-/// installed later. Returns a condition for each one that has a Pod for the `loadBalancerClass` of such a Service.
+/// installed later. Returns a condition for each load balancer whose Pods serve the same `loadBalancerClass` as such a
+/// Service.
 pub(crate) async fn find_competing_balancers(
     client: &Client,
     installation: &Installation,
@@ -25,8 +26,8 @@ pub(crate) async fn find_competing_balancers(
     // Agents that run from a manifest of Go kube-vip, the older implementation, may lack permission to list Pods.
     let mut pods = list_pods(client).await.unwrap_or_default();
 
-    // An installation without a name may itself run from such a manifest, so its own Pods would look like Go
-    // kube-vip's. It notices a real Go kube-vip in another way, because both use the same Leases.
+    // Ignore the Pods that look like Go kube-vip's (`Balancer::KubeVip`) if this installation has no name, because they
+    // may be its own. It shares its Leases with a real Go kube-vip, and notices it there instead.
     if installation.name().is_none() {
         pods.retain(|pod| pod.balancer != Balancer::KubeVip);
     }

@@ -28,7 +28,7 @@ use crate::sources::links::Links;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an address or a released Lease must be silent to count as abandoned.
-const SILENCE: Duration = Duration::from_secs(3);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `renewTime` comes from the holder's clock.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ pub(super) struct Survey {
     /// Each address in this installation's registry, with its Lease.
     pub(super) registered: BTreeMap<IpAddr, LeaseName>,
     /// Those of them that an agent holds now.
-    pub(super) held_addresses: BTreeSet<IpAddr>,
+    pub(super) addresses_we_hold: BTreeSet<IpAddr>,
     pub(super) record: SharedRecord,
 }
 
@@ -70,8 +70,8 @@ pub(super) struct Surveyor {
 #[derive(Clone, Copy)]
 struct Renewal {
     renew_time: i64,
-    first_seen: Instant,
-    has_changed: bool,
+    renew_time_seen_at: Instant,
+    has_seen_renewal: bool,
 }
 
 impl Surveyor {
@@ -103,21 +103,23 @@ impl Surveyor {
 
         // One Lease object stores the list of other load balancers that our agents have seen.
         let mut survey = Survey { pods, ..Survey::default() };
-        if let Some(record) = leases.get(&self.identity.lease_of_store(BALANCERS_STORE)) {
+        if let Some(record) = leases.get(&self.identity.store_lease_name(BALANCERS_STORE)) {
             survey.record = SharedRecord::parse(&record.annotations);
         }
 
         // Another is the registry, in which our agents claim the addresses that they announce.
-        let claims = match leases.get(&self.identity.lease_of_store(REGISTRY)) {
+        let claims = match leases.get(&self.identity.store_lease_name(REGISTRY)) {
             Some(registry) => ownership::claims(&registry.annotations),
             None => Vec::new(),
         };
         survey.leases = self.track_renewals(leases);
+        // Find out from the claims which addresses are ours, and probe only the others.
         self.add_own_addresses(&mut survey, &claims, cluster).await;
 
         let candidates = SurveyAnalysis::new(&self.identity, cluster, &survey).addresses_to_probe();
         survey.answers = self.probe(candidates).await;
-        // An answer may come from one of our own agents that has claimed the address since the registry was read.
+        // `Running` means that an address has answered its probe. The answer may come from one of our own agents that
+        // has claimed the address since the registry was read.
         if survey.answers.values().any(|state| *state == State::Running) {
             self.reread_registry(&client, &mut survey).await?;
         }
@@ -129,7 +131,7 @@ impl Surveyor {
     /// An agent registers an address before it answers ARP for it. After this call, an answer from one of our own
     /// agents therefore cannot be mistaken for another load balancer.
     async fn reread_registry(&self, client: &Client, survey: &mut Survey) -> Result<()> {
-        let LeaseName { namespace, name } = self.identity.lease_of_store(REGISTRY);
+        let LeaseName { namespace, name } = self.identity.store_lease_name(REGISTRY);
         let request = survey::leases(client, Some(&namespace), Query::Name(&name));
 
         for registry in timeout(REQUEST_TIMEOUT, request).await??.values() {
@@ -146,7 +148,7 @@ impl Surveyor {
     async fn read_pods(&self, client: &Client, cluster: &Cluster) -> Option<Vec<BalancerPod>> {
         // The RBAC rules in Go kube-vip's manifests may forbid listing Pods. With such a manifest, it is tried only if
         // there is already some sign of another load balancer.
-        if self.identity.may_have_go_manifest() && cluster.known.is_empty() {
+        if self.identity.may_replace_go_kube_vip() && cluster.known_balancers.is_empty() {
             let mut services = cluster.services.values();
             let has_foreign_status =
                 services.any(|service| self.identity.foreign_status_writer(service).is_some());
@@ -181,7 +183,7 @@ impl Surveyor {
         // If the agent runs from a manifest of Go kube-vip (the older implementation) that limits it to one namespace,
         // its RBAC rules may cover no other.
         let may_lack_cluster_access =
-            self.identity.may_have_go_manifest() && self.identity.rules.namespace.is_some();
+            self.identity.may_replace_go_kube_vip() && self.identity.rules.namespace.is_some();
         if !may_lack_cluster_access {
             requests.push(survey::leases(client, any_namespace, Query::Name(GO_LEASE)));
             namespaces.insert("kube-system");
@@ -251,10 +253,10 @@ impl Surveyor {
             let renewal = match old_renewals.get(&name) {
                 Some(old) if old.renew_time == renew_time => *old,
                 // A change proves that the holder is alive only if the old reading is recent.
-                Some(old) if now - old.first_seen < MAX_COMPARISON_AGE => {
-                    Renewal { renew_time, first_seen: now, has_changed: true }
+                Some(old) if now - old.renew_time_seen_at < MAX_COMPARISON_AGE => {
+                    Renewal { renew_time, renew_time_seen_at: now, has_seen_renewal: true }
                 }
-                _ => Renewal { renew_time, first_seen: now, has_changed: false },
+                _ => Renewal { renew_time, renew_time_seen_at: now, has_seen_renewal: false },
             };
 
             let state = renewal.state(&lease.snapshot, now);
@@ -283,15 +285,16 @@ impl Surveyor {
             }
         }
 
-        // Knowing which addresses we hold matters only if another load balancer runs, or some agent remembers one.
-        // Otherwise the remaining Leases, of which there may be thousands, are not worth reading.
+        // Knowing which addresses we hold matters only if another load balancer runs, or is listed in `survey.record`,
+        // where our agents store those that they have seen. Otherwise the remaining Leases, of which there may be
+        // thousands, are not worth reading.
         let competitors = SurveyAnalysis::new(&self.identity, cluster, survey).competitors();
         let is_only_balancer = competitors.is_empty() && survey.record.is_empty();
         if unread_leases.is_empty() || is_only_balancer {
             return;
         }
 
-        let registry = self.identity.lease_of_store(REGISTRY);
+        let registry = self.identity.store_lease_name(REGISTRY);
         let mut api = RegistryApi::new(self.server.clone(), registry, REQUEST_TIMEOUT);
         let leases = api.read_leases(&unread_leases).await;
         for claim in claims {
@@ -360,7 +363,7 @@ impl Surveyor {
     }
 
     /// Notes whether `address` has answered the last probe, and returns the resulting state of the load balancer that
-    /// owns it. That counts as stopped only after the address has been silent for [`SILENCE`].
+    /// owns it. That counts as stopped only after the address has been silent for [`SILENCE_TIMEOUT`].
     fn record_probe_result(&mut self, address: IpAddr) -> State {
         if self.answered_last_probe.contains(&address) {
             self.silent_since.remove(&address);
@@ -368,7 +371,7 @@ impl Surveyor {
         }
 
         let since = self.silent_since.entry(address).or_insert_with(Instant::now);
-        if since.elapsed() < SILENCE { State::Suspected } else { State::Stopped }
+        if since.elapsed() < SILENCE_TIMEOUT { State::Suspected } else { State::Stopped }
     }
 }
 
@@ -377,7 +380,7 @@ impl Survey {
     /// claimed them shows that the claim is outdated.
     fn add_held_addresses_if_current(&mut self, claim: &Claim, lease: &Snapshot) {
         if claim.is_current(lease) {
-            self.held_addresses.extend(&claim.addresses);
+            self.addresses_we_hold.extend(&claim.addresses);
         }
     }
 }
@@ -388,15 +391,17 @@ impl Renewal {
     /// `Stopped`.
     fn state(self, lease: &Snapshot, now: Instant) -> State {
         let duration = lease.record.duration();
-        let unchanged_for = now - self.first_seen;
+        // `unchanged_for` is measured by our own clock. `lease.age` compares `renewTime` with our wall clock, and so
+        // depends on the holder's clock too.
+        let unchanged_for = now - self.renew_time_seen_at;
         let is_held = !lease.record.holder.is_empty();
 
-        if is_held && self.has_changed && unchanged_for < duration {
+        if is_held && self.has_seen_renewal && unchanged_for < duration {
             return State::Running;
         }
 
         // A holder renews several times per duration, and a standby takes a released Lease within seconds.
-        let max_wait = if is_held { SILENCE.max(duration / 2) } else { SILENCE };
+        let max_wait = if is_held { SILENCE_TIMEOUT.max(duration / 2) } else { SILENCE_TIMEOUT };
         let may_be_unexpired = lease.age < duration + MAX_CLOCK_SKEW;
         if unchanged_for < max_wait && may_be_unexpired {
             return State::Suspected;

@@ -62,7 +62,7 @@ pub(in crate::sources::kubernetes) fn follow(
     let (output, receiver) = watch::channel(None);
     let surveyor = Surveyor::new(server.clone(), identity.clone(), Some(inputs.links.clone()));
     // All agents list the load balancers that they have seen in one Lease object.
-    let store = Store::new(server.clone(), identity.lease_of_store(BALANCERS_STORE));
+    let store = Store::new(server.clone(), identity.store_lease_name(BALANCERS_STORE));
 
     let task = Task {
         server: server.clone(),
@@ -106,14 +106,16 @@ struct Task {
 
 impl Task {
     /// Waits for the first list of Services, and then searches for other load balancers (a "survey") whenever that is
-    /// due. Between surveys, it keeps filtering the Services that change. Never returns.
+    /// due. While it waits for the next survey, it decides for each changed Service whether to leave it to one of them.
+    /// Never returns.
     async fn run(mut self, mut surveyor: Surveyor, mut store: Store) {
         let _ = self.inputs.services.wait_for(Option::is_some).await;
         let _ = timeout(NODES_TIMEOUT, self.inputs.nodes.wait_for(Option::is_some)).await;
-        self.filter.unmarked_services =
+        self.filter.listed_services =
             self.inputs.services.borrow_and_update().clone().unwrap_or_default();
 
-        // An agent that runs from saved state does not wait for the API server.
+        // An agent that runs from saved state publishes its Services at once, because the first survey needs the API
+        // server.
         if self.server.saved().is_in_use() {
             self.start_without_survey();
         }
@@ -145,13 +147,13 @@ impl Task {
     /// Searches once for other load balancers, shares the result with the other agents, and decides again which
     /// Services are left to them.
     async fn survey(&mut self, surveyor: &mut Surveyor, store: &mut Store) {
-        // This search answers only for the Services that wait for it already. Later ones must wait for the next.
+        // Note which Services are waiting for a search. Any that begin to wait during this one need the next.
         let covered_by_survey = self.filter.awaiting_survey.clone();
         let mut cluster = Cluster {
-            services: self.filter.unmarked_services.clone(),
-            filtered: self.filter.marked_services.clone(),
+            services: self.filter.listed_services.clone(),
+            filtered: self.filter.filtered_services.clone(),
             nodes: self.inputs.nodes.borrow().clone().unwrap_or_default(),
-            known: self.tracker.known().cloned().collect(),
+            known_balancers: self.tracker.known().cloned().collect(),
         };
 
         let survey = match self.while_following_changes(surveyor.survey(&cluster)).await {
@@ -171,7 +173,7 @@ impl Task {
 
         self.last_survey_at = Some(Instant::now());
         self.has_warned_of_survey = false;
-        self.filter.held_addresses = survey.held_addresses;
+        self.filter.addresses_we_hold = survey.addresses_we_hold;
         self.filter.awaiting_survey.retain(|name| !covered_by_survey.contains(name));
         self.set_competitors(self.tracker.balancers());
     }
@@ -191,19 +193,20 @@ impl Task {
         self.has_warned_of_survey = true;
     }
 
-    /// Publishes the Services before any search for other load balancers has succeeded, using what the previous agent
-    /// on this node has saved.
+    /// Publishes the Services before any search for other load balancers (a "survey") has succeeded, using what the
+    /// previous agent on this node has saved.
     fn start_without_survey(&mut self) {
         let Saved { rivals: competitors, held } = self.saved.get().unwrap_or_default();
 
         // Without a previous agent nothing is known, so no Service is served until a search has succeeded. Agents that
-        // may be replacing Go kube-vip, the older implementation, do not wait: the Services are presumably theirs.
-        let has_previous_agent = self.server.saved().exists();
-        if !has_previous_agent && !self.identity.may_have_go_manifest() {
-            self.filter.awaiting_survey = self.filter.unmarked_services.keys().cloned().collect();
+        // may be replacing Go kube-vip, the older implementation, do not wait, because they presumably inherit its
+        // Services.
+        let has_previous_agent_state = self.server.saved().exists();
+        if !has_previous_agent_state && !self.identity.may_replace_go_kube_vip() {
+            self.filter.awaiting_survey = self.filter.listed_services.keys().cloned().collect();
         }
 
-        self.filter.held_addresses = held;
+        self.filter.addresses_we_hold = held;
         self.set_competitors(competitors.into_iter().collect());
     }
 
@@ -263,7 +266,7 @@ impl Task {
             self.last_survey_at.is_none_or(|time| time.elapsed() > self.schedule().interval);
 
         self.filter.set_services(&services, is_survey_outdated);
-        send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
+        send_if_changed(&self.output, Some(self.filter.filtered_services.clone()));
     }
 
     /// Learns which load balancers the other agents have seen, from the record that all of them share. If that changes
@@ -304,20 +307,21 @@ impl Task {
     fn set_competitors(&mut self, competitors: OtherBalancers) {
         log_changes(&self.filter.competitors, &competitors);
 
-        // The addresses that we hold tell our Services from a competitor's, so they are needed only if there is one.
+        // Our addresses serve only to distinguish our Services from a competitor's, so without one nothing is saved.
         let mut saved = Saved::default();
         if !competitors.is_empty() {
             saved.rivals = competitors.clone().into_iter().collect();
-            saved.held.clone_from(&self.filter.held_addresses);
+            saved.held.clone_from(&self.filter.addresses_we_hold);
         }
         if saved != self.saved.get().unwrap_or_default() {
             self.saved.set(saved);
         }
 
         self.filter.competitors = competitors;
-        self.filter.update_all_marks();
+        self.filter.filter_all_services();
+        // Also publish which of our usual Leases a competitor uses, so that the agent can avoid them.
         send_if_changed(&self.taken_leases, self.filter.taken_leases());
-        send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
+        send_if_changed(&self.output, Some(self.filter.filtered_services.clone()));
     }
 }
 
@@ -335,9 +339,10 @@ async fn wait_for_lease_error(server: &Access, lease: &str) {
     }
 }
 
-/// Tells the `tracker`, which remembers other load balancers over time, what a search for them has found and what the
-/// other agents have recorded. Also refreshes `cluster.known`, and returns the edits to the record that all agents
-/// share.
+/// Updates the `tracker`, which remembers other load balancers over time. It learns what the latest search (`survey`)
+/// has found, and what the other agents have recorded.
+///
+/// Also refreshes `cluster.known_balancers`, and returns the edits to the record that all agents share.
 pub(super) fn update_tracker(
     identity: &Identity,
     tracker: &mut Tracker,
@@ -347,19 +352,15 @@ pub(super) fn update_tracker(
 ) -> Vec<Edit> {
     let now = Instant::now();
     tracker.merge_record(survey.record.clone(), now);
-    cluster.known = tracker.known().cloned().collect();
+    cluster.known_balancers = tracker.known().cloned().collect();
 
     let competitors = SurveyAnalysis::new(identity, cluster, survey).competitors();
     let schedule = SurveySchedule::new(identity.takeover, cluster.nodes.len());
 
-    // Unless these agents may take Services over, they remember a stopped load balancer for as long as it has any.
+    // Agents that never take Services over must remember a stopped load balancer while it still has Services.
     let never_takes_over = identity.takeover == Takeover::Never;
-    tracker.update(
-        competitors,
-        |balancer| never_takes_over && filter.has_services_of(balancer),
-        schedule,
-        now,
-    )
+    let must_remember = |balancer: &Balancer| never_takes_over && filter.has_services_of(balancer);
+    tracker.update(competitors, must_remember, schedule, now)
 }
 
 /// Logs each other load balancer that has appeared, changed its state or disappeared between `old` and `new`.

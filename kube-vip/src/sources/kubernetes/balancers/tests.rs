@@ -87,9 +87,9 @@ impl World {
         let mut filter = Filter::new(identity.clone());
         filter.competitors =
             SurveyAnalysis::new(&identity, &self.cluster, &self.survey).competitors();
-        filter.held_addresses = self.survey.held_addresses.clone();
-        filter.unmarked_services = self.cluster.services.clone();
-        filter.update_all_marks();
+        filter.addresses_we_hold = self.survey.addresses_we_hold.clone();
+        filter.listed_services = self.cluster.services.clone();
+        filter.filter_all_services();
         filter
     }
 
@@ -100,7 +100,7 @@ impl World {
 
 fn left(filter: &Filter) -> String {
     let left =
-        filter.marked_services.iter().filter(|(_, service)| is_left_to_other_balancer(service));
+        filter.filtered_services.iter().filter(|(_, service)| is_left_to_other_balancer(service));
     left.map(|(name, _)| &*name.name).collect::<Vec<_>>().join(" ")
 }
 
@@ -179,7 +179,7 @@ fn go_without_an_election_is_found_by_its_pod() {
 #[test]
 fn the_cloud_provider_allocates_only_for_the_unnamed_installation() {
     let mut world = World::new("kube-vip:main", &json!({}));
-    world.survey.held_addresses.insert(ADDRESS.parse().unwrap());
+    world.survey.addresses_we_hold.insert(ADDRESS.parse().unwrap());
     world.add_lease("kube-system/kube-vip-cloud-controller", "pod_1").manager =
         "kube-vip-cloud-provider".to_owned();
 
@@ -243,11 +243,11 @@ fn a_served_address_stays_when_another_balancer_arrives() {
     later.survey.answers.insert(ADDRESS.parse().unwrap(), State::Running);
     filter.set_services(&later.cluster.services, false);
     filter.competitors = later.filter(UNNAMED).competitors;
-    filter.update_all_marks();
+    filter.filter_all_services();
     assert_eq!(left(&filter), "new");
 
     // An agent that restarts learns it from the registry.
-    later.survey.held_addresses.insert(ADDRESS.parse().unwrap());
+    later.survey.addresses_we_hold.insert(ADDRESS.parse().unwrap());
     assert_eq!(later.left(UNNAMED), "");
 }
 

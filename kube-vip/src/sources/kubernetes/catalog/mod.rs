@@ -95,7 +95,8 @@ impl Catalog {
             ports.extend(self.cache.apply_slices(name, slices.of(name))?);
         }
 
-        // The demand is only an upper bound, so the replaced backends need not be subtracted.
+        // `index.demand` is an upper bound on the eBPF map entries in use, so the replaced backends need not be
+        // subtracted.
         if let Some(index) = &mut self.index {
             let backends: usize = ports.iter().map(|(_, balancer)| balancer.backends.len()).sum();
             index.demand[BACKENDS] = index.demand[BACKENDS].saturating_add(backends);
@@ -111,23 +112,24 @@ impl Catalog {
         &mut self,
         (config, ports): &(Config, ServicePorts),
         inputs: &EvaluationInputs<'_>,
-        (all, slices): (&Services, &Slices),
+        (all_services, slices): (&Services, &Slices),
         delta: &Delta<'_>,
         dirty_addresses: &[IpAddr],
     ) -> Option<(Config, ServicePorts)> {
+        // The index maps addresses to Services. An early return drops it, and the full evaluation builds a new one.
         let mut index = self.index.take()?;
         let dns_names = inputs.admission_inputs.names;
 
         // Find the affected group of Services, and make sure that the eBPF maps cannot overflow.
-        let group = index.apply_changes(all, delta, dirty_addresses, dns_names)?;
-        let members = group.members(all);
+        let group = index.apply_changes(all_services, delta, dirty_addresses, dns_names)?;
+        let members = group.members(all_services);
         let group_demand = demand(&members, slices, dns_names);
         index.add_demand(group_demand);
         if !index.has_capacity() {
             return None;
         }
 
-        // Evaluate the group as if there were no other Services.
+        // Evaluate the group as if there were no other Services. `index.base` is the configuration without any.
         let mut group_config = index.base.clone();
         let mut group_cache = self.cache.split_off(group.names.iter());
         let group_ports = inputs.evaluate(
@@ -136,6 +138,7 @@ impl Catalog {
             &mut group_cache,
             Some(&group.addresses),
         );
+        // Put the group's cache entries back, and deduct its backends from the cache's spare capacity.
         self.cache.merge(group_cache, group_demand[BACKENDS]);
         self.index = Some(index);
 
@@ -194,27 +197,29 @@ impl Group {
 }
 
 impl EvaluationInputs<'_> {
-    /// Checks which addresses and ports the Services in `all` may use, adds the Services to `config`, and returns their
+    /// Checks which addresses and ports the `candidates` may use, adds those Services to `config`, and returns their
     /// ports.
     ///
-    /// For an incremental evaluation, `all` has just the Services that use `only_addresses`. That is `None` if `all`
-    /// has every Service of the cluster.
+    /// A full evaluation passes all Services, and `None` as `only_addresses`. An incremental one passes just the
+    /// Services that use `only_addresses`.
     fn evaluate(
         &self,
         config: &mut Config,
-        (all, slices): (&Services, &Slices),
+        (candidates, slices): (&Services, &Slices),
         cache: &mut Cache,
         only_addresses: Option<&BTreeSet<IpAddr>>,
     ) -> ServicePorts {
         let AdmissionInputs { rules, nodes, names, pools, .. } = self.admission_inputs;
-        let admitted = self.claims.admit(all, slices, &self.admission_inputs, only_addresses);
+        let admitted =
+            self.claims.admit(candidates, slices, &self.admission_inputs, only_addresses);
 
         let snapshot = Snapshot {
             pools,
             draining: admitted.draining.clone(),
-            ..Snapshot::new(nodes, Some((admitted.services(all), slices)), names)
+            ..Snapshot::new(nodes, Some((admitted.services(candidates), slices)), names)
         };
-        let ports = services::add(config, (rules, self.holding), self.leases, &snapshot, cache);
+        let vip_device = self.holding;
+        let ports = services::add(config, (rules, vip_device), self.leases, &snapshot, cache);
 
         admitted.apply_to(config);
         ports
@@ -240,8 +245,9 @@ impl Index {
         index
     }
 
-    /// Updates the index from addresses to Services with the changes in `delta`. Returns the group of Services to
-    /// evaluate again: the changed ones, those at `dirty_addresses`, and all that share an address with them.
+    /// Updates the index from addresses to Services with the differences between the previous Services, which `delta`
+    /// has, and `all` current ones. Returns the group of Services to evaluate again: the changed ones, those at
+    /// `dirty_addresses`, and all that share an address with them.
     ///
     /// Returns `None` if all Services must be evaluated instead.
     fn apply_changes(
@@ -251,10 +257,10 @@ impl Index {
         dirty_addresses: &[IpAddr],
         dns_names: &Names,
     ) -> Option<Group> {
-        // `delta` has the names of the Services whose EndpointSlices have changed, and all Services as they were
-        // before.
+        // Start with the names of the Services whose EndpointSlices have changed.
         let mut changed_services = delta.slices.clone();
         let old_services = &delta.services;
+        // Only old addresses are added to this list. `connected_group` finds the new ones from the changed Services.
         let mut affected_addresses = dirty_addresses.to_vec();
 
         for change in old_services.changes(all) {

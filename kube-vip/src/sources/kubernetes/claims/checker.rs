@@ -63,10 +63,11 @@ impl<'a> Checker<'a> {
         // Services may not use the addresses that nodes have published for their additional interfaces. That rule is
         // off in WireGuard mode, where a tunnel device that Go kube-vip has left behind may still have a legitimate
         // VIP.
-        let published = if inputs.wireguard.is_some() { &NO_ADDRESSES } else { inputs.published };
+        let node_link_addresses =
+            if inputs.wireguard.is_some() { &NO_ADDRESSES } else { inputs.published };
         let sources = AddressSources {
             nodes,
-            published,
+            published: node_link_addresses,
             links,
             control_plane,
             others: &cluster.control_planes,
@@ -129,7 +130,8 @@ impl<'a> Checker<'a> {
     ) -> ServiceRequest<'s> {
         let has_pods = has_endpoints(&service, slices.of(name));
 
-        // A Service at a node's own address gets only a status and no VIP, just like one that has no endpoints.
+        // `awaits_endpoints` means that kube-vip gives the Service no new connections. That is not simply `!has_pods`:
+        // some Services may be served without endpoints, and one at a node's own address gets only a status and no VIP.
         let awaits_endpoints = awaits_endpoints(self.inputs.rules, &service, slices.of(name))
             || self.inputs.pools.is_some_and(|pools| pools.has_node_address(&vips));
         ServiceRequest { name, service, vips, has_pods, awaits_endpoints }

@@ -94,6 +94,7 @@ impl Draining {
         endpoints: Endpoints,
         now: Instant,
     ) -> bool {
+        // `plan::seed` serves as a plain hash function here.
         let uid_hash = plan::seed(service.uid.as_bytes());
         let selector_hash = selector_hash(service);
         let has_been_served = match endpoints {
@@ -110,6 +111,8 @@ impl Draining {
             _ => return false,
         };
 
+        // A Service whose selector is edited can lose its endpoints while their Pods still run and have connections.
+        // `update_deselection` detects that case.
         if record.selector_hash != selector_hash {
             record.selector_hash = selector_hash;
             record.selector_edited = Some(now);

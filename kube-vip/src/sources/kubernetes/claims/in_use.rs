@@ -33,8 +33,8 @@ pub(super) struct ConflictCheck<'a> {
 }
 
 impl<'a> ConflictCheck<'a> {
-    /// Prepares to check Services' addresses against the `results` of duplicate address detection. `interface` names
-    /// the link on which addresses are probed by default.
+    /// Prepares to check Services' addresses against the `results` of duplicate address detection. `rules` are the
+    /// agent's settings for Services. `interface` names the link on which addresses are probed by default.
     pub(super) fn new(
         rules: &'a Services,
         services: &'a Objects,
@@ -47,8 +47,10 @@ impl<'a> ConflictCheck<'a> {
             results,
             links,
             interface,
+            // The addresses in any Service's status, collected on first use.
             served: OnceCell::new(),
             targets: BTreeMap::new(),
+            // The addresses that need no probe.
             exempt: BTreeSet::new(),
         }
     }
@@ -111,7 +113,11 @@ impl<'a> ConflictCheck<'a> {
 
     /// Keeps probing the `previous` targets that were not `evaluated` this time, because an incremental evaluation has
     /// seen only some of the Services.
-    pub(super) fn retain_probes(&mut self, previous: &ProbeTargets, evaluated: &BTreeSet<IpAddr>) {
+    pub(super) fn carry_over_probes(
+        &mut self,
+        previous: &ProbeTargets,
+        evaluated: &BTreeSet<IpAddr>,
+    ) {
         for (address, segment) in &previous.addresses {
             if !evaluated.contains(address) {
                 self.targets.insert(*address, *segment);

@@ -41,18 +41,20 @@ pub(in super::super) fn check_name(
 /// Returns the names of the interfaces on which Services may ask to be announced, or `None` if any is allowed.
 ///
 /// Without an explicit list, any is allowed unless `svc_allowed_networks` is set. That setting implies untrusted
-/// tenants, so they are then limited to the `uplink` and the configured interface for Services.
+/// tenants, so they are then limited to the `uplink` and the configured interface for Services. This limit does not
+/// apply if that interface is `auto`, which may choose any.
 pub(in super::super) fn allowed(rules: &Services, uplink: &str) -> Option<Arc<[String]>> {
+    let services_interface = &rules.interface;
     let is_restricted_by_default =
-        rules.networks.is_some() && rules.interface != Some(VipInterface::Auto);
+        rules.networks.is_some() && *services_interface != Some(VipInterface::Auto);
     let mut allowed = match &rules.interfaces {
         Some(interfaces) => interfaces.to_vec(),
         None if is_restricted_by_default => vec![uplink.to_owned()],
         None => return None,
     };
 
-    // The interface that the settings name for all Services is always allowed.
-    if let Some(VipInterface::Named(name)) = &rules.interface
+    // Also allow the interface that the settings name for all Services, unless it is just the uplink.
+    if let Some(VipInterface::Named(name)) = services_interface
         && name != uplink
     {
         allowed.push(name.clone());

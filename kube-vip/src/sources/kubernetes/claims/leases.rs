@@ -38,12 +38,15 @@ pub(super) fn check(
         return Err(refused(&lease, &owner));
     }
 
+    // A named kube-vip installation keeps its state in Leases of a certain form. A Service may use such a name only in
+    // its own namespace, which its tenant controls anyway.
     let is_in_other_namespace = *lease.namespace != *name.namespace;
-    if is_in_other_namespace && is_of_installation(&lease.name) {
+    if is_in_other_namespace && is_installation_lease_name(&lease.name) {
         return Err(refused(&lease, "reserved for a kube-vip installation"));
     }
 
-    // A Service's node selectors apply to all addresses under its Lease, so they must not affect another namespace.
+    // A Service's node selectors (its "node rules") apply to all addresses under its Lease. So it may not use them with
+    // a Lease in another namespace.
     if selects_nodes(service) && is_in_other_namespace {
         return Err(refused(&lease, "beyond the reach of this namespace's node rules"));
     }
@@ -81,7 +84,7 @@ fn reserved_for(rules: &Services, name: &str) -> Option<String> {
 
 /// Whether `name` has the form `kube-vip-INSTALLATION-SUFFIX` of a Lease in which a named kube-vip installation stores
 /// its state, or with which it elects its address allocator.
-fn is_of_installation(name: &str) -> bool {
+fn is_installation_lease_name(name: &str) -> bool {
     const SUFFIXES: [&str; 7] =
         ["addresses", "allocator", "balancers", "dhcp", "egress", "forwards", "pools"];
 

@@ -121,16 +121,17 @@ impl Claims {
         manager: &Manager,
         nodes: Option<watch::Receiver<Option<Nodes>>>,
     ) -> Self {
-        let (leases, named_leases) = watch::channel(BTreeSet::new());
+        // The Leases that Services name in an annotation are sent here, so that their owners are looked up.
+        let (lease_sender, lease_receiver) = watch::channel(BTreeSet::new());
         let services = manager.services.as_ref();
         let main_lease = services.and_then(|services| super::lease_name(&services.lease).ok());
         let cluster = match main_lease {
-            Some(lease) => cluster_state::follow(server, lease.namespace, nodes, named_leases),
+            Some(lease) => cluster_state::follow(server, lease.namespace, nodes, lease_receiver),
             None => channels::constant(ClusterState::default()),
         };
 
-        let (probe_targets, targets) = watch::channel(ProbeTargets::default());
-        let probe_results = duplicates::follow(targets);
+        let (target_sender, target_receiver) = watch::channel(ProbeTargets::default());
+        let probe_results = duplicates::follow(target_receiver);
 
         // Continue with the previous agent's list of Services that may still have open connections.
         let mut state = State::default();
@@ -138,7 +139,13 @@ impl Claims {
             state.draining = Draining::restore(server.saved());
         }
 
-        Self { cluster, leases, probe_results, probe_targets, state: Mutex::new(state) }
+        Self {
+            cluster,
+            leases: lease_sender,
+            probe_results,
+            probe_targets: target_sender,
+            state: Mutex::new(state),
+        }
     }
 
     /// An instance without an API server or network. The test receives the probe requests and supplies the results.
@@ -247,7 +254,7 @@ impl Claims {
     /// Decides which of the requested addresses, interfaces, Leases and ports the `services` may use.
     ///
     /// For an incremental evaluation, `services` are just those that use `only_addresses`, and the names of their
-    /// Leases must not have changed. `only_addresses` is `None` if they are all Services of the cluster.
+    /// Leases must not have changed. A full evaluation passes all Services, and `None` as `only_addresses`.
     pub(super) fn admit(
         &self,
         services: &Objects,
@@ -262,12 +269,14 @@ impl Claims {
         checker.conflicts.exempt.clone_from(&self.state().leased);
         let Checked { mut requests, refused, reverted_edits } = checker.check_all(services, slices);
 
-        let Checker { interfaces, named_leases, conflicts, .. } = checker;
-        self.request_lookups(named_leases, conflicts, inputs, only_addresses);
+        // Ask the background tasks to look up the owners of the requested Leases, and to probe the requested addresses.
+        let Checker { interfaces, named_leases, conflicts: duplicate_check, .. } = checker;
+        self.request_lookups(named_leases, duplicate_check, inputs, only_addresses);
 
         // Find the Services that have no endpoints, but may still have open connections.
         let mut state = self.state();
         if only_addresses.is_none() {
+            // Forget deleted Services. Only a full list shows which those are.
             state.draining.retain(services);
         }
         let draining = state.update_draining(&requests, slices);
@@ -286,8 +295,8 @@ impl Claims {
         AdmissionResult { services, refused, draining, conditions, interfaces }
     }
 
-    /// Tells the background tasks what checking the Services has found a need for: the Leases whose owners to look up,
-    /// and the addresses on which to run duplicate address detection.
+    /// Asks the background tasks to look up the owners of `named_leases`, and to run duplicate address detection on the
+    /// addresses that `conflicts` has collected.
     ///
     /// If just the Services at `only_addresses` were checked, the requests of all other Services stay in force.
     fn request_lookups(
@@ -298,7 +307,8 @@ impl Claims {
         only_addresses: Option<&BTreeSet<IpAddr>>,
     ) {
         match only_addresses {
-            Some(addresses) => conflicts.retain_probes(&self.probe_targets.borrow(), addresses),
+            // An incremental evaluation changes no Lease names, so the last request for Leases stays.
+            Some(addresses) => conflicts.carry_over_probes(&self.probe_targets.borrow(), addresses),
             None => send_if_changed(&self.leases, named_leases),
         }
 
@@ -345,6 +355,7 @@ impl State {
             let endpoints = endpoints_state(slices.of(name));
             let may_have_connections = self.draining.update(name, &request.service, endpoints, now);
 
+            // `awaits_endpoints` means that no endpoint serves, so that the Service gets no new connections.
             if may_have_connections && request.awaits_endpoints {
                 names.insert(name.clone());
                 self.next_expiry = earliest(self.next_expiry, self.draining.expiry(name));
@@ -402,15 +413,17 @@ impl AdmissionResult {
         self.services.as_ref().unwrap_or(all)
     }
 
-    /// Adds the results of checking the Services' requests to `config`: the conditions of Services that have lost a
-    /// port or an edit, the refused Services, and the restriction to the allowed interfaces.
+    /// Adds the results of checking the Services' requests to `config`: their conditions, the refused Services, and the
+    /// restriction to the allowed interfaces.
     pub(super) fn apply_to(self, config: &mut Config) {
+        // Each condition reports a port that another Service has won, or an edit that was refused.
         for (name, conditions) in self.conditions {
             if let Some(service) = config.services.get_mut(&name) {
                 Arc::make_mut(service).troubles.extend(conditions);
             }
         }
 
+        // A refused Service gets an entry without addresses, which only reports the reason.
         for service in self.refused {
             config.add_service(service);
         }
@@ -442,7 +455,7 @@ pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
     rules.class.serves(service.class.as_deref()) && !service.annotations.is_on("ignore")
 }
 
-/// Builds the configuration entry for a Service that is not served. It has no addresses or ports, and only reports
+/// Builds the configuration entry for a Service that is not served. It has no addresses or ports, and reports
 /// `condition` as the reason.
 pub(super) fn unserved_service(
     name: &Name,
@@ -456,6 +469,7 @@ pub(super) fn unserved_service(
         vips: Vec::new(),
         ports: Vec::new(),
         last_owner: service.annotations.get("vipHost").map(str::to_owned),
+        // The status to write instead of the present one, if that lists stale addresses.
         true_status: addresses::corrected_status(service),
         troubles: vec![condition],
     }

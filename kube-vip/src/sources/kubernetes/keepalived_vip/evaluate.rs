@@ -88,19 +88,22 @@ impl Evaluator {
         objects: &Objects<'_>,
     ) -> (Config, ServicePorts) {
         let (services, slices) = self.read_entries(&mut config, objects);
-        let listed = Some((&services, &slices));
+        let services_and_slices = Some((&services, &slices));
 
         // A ConfigMap key cannot contain colons, so no VIP is IPv6.
         config.limits.ipv6 = false;
 
         // The sizes of the eBPF maps are fixed by the first evaluation.
-        let limits =
-            self.limits.get_or_insert_with(|| capacity::for_services(&config.limits, listed));
+        let limits = self
+            .limits
+            .get_or_insert_with(|| capacity::for_services(&config.limits, services_and_slices));
         config.limits = limits.clone();
 
+        // Evaluate the entries like LoadBalancer Services, with each VIP assigned to its interface. That code expects a
+        // list of Leases, but `elect_by_vrrp` replaces the election afterwards.
         services::prepare(&mut config);
         let names = Names::default();
-        let snapshot = Snapshot::new(objects.nodes, listed, &names);
+        let snapshot = Snapshot::new(objects.nodes, services_and_slices, &names);
         let default_lease_only = [None];
         let ports = services::add(
             &mut config,
@@ -209,6 +212,7 @@ fn add_entry(
     if config.vips.len() == LEASES {
         bail!("more than {LEASES} addresses");
     }
+    // `named` marks a VIP that is skipped, instead of being an error, if this host cannot serve it.
     config.vips.insert(vip, Vip { named: true, ..Vip::default() });
     Ok(())
 }

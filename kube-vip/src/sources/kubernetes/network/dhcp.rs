@@ -35,7 +35,7 @@ pub(super) struct Clients<'a> {
     by_key: ByKey,
     annotations: Annotations,
     /// The Services that have each address in their status.
-    published: OnceCell<HashMap<IpAddr, Vec<&'a Service>>>,
+    services_by_address: OnceCell<HashMap<IpAddr, Vec<&'a Service>>>,
 }
 
 /// What a Service has got of the addresses that it requests.
@@ -73,7 +73,7 @@ impl<'a> Clients<'a> {
             groups: HashMap::new(),
             by_key: ByKey::new(),
             annotations: Annotations::new(),
-            published: OnceCell::new(),
+            services_by_address: OnceCell::new(),
         }
     }
 
@@ -99,15 +99,16 @@ impl<'a> Clients<'a> {
     }
 
     /// Adds the DHCP clients that a Service needs, and rewrites its `loadbalancerIPs` annotation to the addresses that
-    /// it has so far.
+    /// are available so far.
     ///
-    /// Fails if it has no address yet. If only some are missing, returns the reason as a warning.
+    /// Returns `Ok(None)` if all are available, `Ok(Some(warning))` if some are missing, and an error if there is none.
     pub(super) fn add(
         &mut self,
         name: &Name,
         service: &mut Service,
         request: &DhcpRequest,
     ) -> Result<Option<ServiceCondition>, ServiceCondition> {
+        // A group consists of the Services that share DHCP clients, because they use the same macvlan or DNS name.
         let group = self.get_or_add_group(name, service, request)?;
         let Assignment { addresses, leased, first_error } =
             self.assign(name, service, request, &group);
@@ -124,8 +125,9 @@ impl<'a> Clients<'a> {
         Ok(first_error)
     }
 
-    /// Registers the Service with a DHCP client for each lease that it requests. Returns its fixed addresses and those
-    /// that are leased already, with the reason why the first missing lease is missing.
+    /// Registers the Service with a DHCP client for each lease that it requests. `group` has the settings of the
+    /// clients, which several Services may share. Returns its fixed addresses and those that are leased already, with
+    /// the reason why the first missing lease is missing.
     fn assign(
         &mut self,
         name: &Name,
@@ -133,7 +135,8 @@ impl<'a> Clients<'a> {
         request: &DhcpRequest,
         group: &Group,
     ) -> Assignment {
-        // A DNS name gets a lease for each of the Service's IP versions, or else for the configured ones.
+        // The wildcard addresses `0.0.0.0` and `::` each request a lease. A DNS name gets one for each of the Service's
+        // IP versions, or else for the configured ones.
         let requested = match request.dns_name {
             Some(_) => service.families.or(self.context.dhcp.families).wildcards().collect(),
             None => request.addresses.clone(),
@@ -143,7 +146,7 @@ impl<'a> Clients<'a> {
         let mut leased = Vec::new();
         let mut first_error = None;
         for address in requested {
-            // Only `0.0.0.0` and `::` stand for a lease.
+            // A fixed address needs no lease.
             if !address.is_unspecified() {
                 addresses.push(address);
                 continue;
@@ -288,7 +291,7 @@ impl<'a> Clients<'a> {
         };
 
         // The `leaseName` annotation is not used here, because it is validated only once the Service has an address.
-        let lease = if has_own_election(rules, service) {
+        let election_lease = if has_own_election(rules, service) {
             Some(LeaseName::of_service(name))
         } else {
             shared_lease(leases, &identity)
@@ -297,9 +300,10 @@ impl<'a> Clients<'a> {
         DhcpClient {
             interface,
             macvlan,
-            lease,
+            lease: election_lease,
             identity,
             attempts: dhcp.attempts,
+            // The client must wait until the recorded DHCP leases (`bindings`) have been read.
             is_admitted: bindings.is_some(),
             ..DhcpClient::default()
         }
@@ -379,10 +383,11 @@ impl<'a> Clients<'a> {
     /// Tenants cannot write the status, but they can get another Service's address into it by sharing that address. So
     /// it is inherited only if all Services that have it share the same DHCP client.
     fn inherited_address(&self, service: &Service, client: &DhcpClient) -> Option<IpAddr> {
-        let address =
-            in_status(service).find(|address| address.is_ipv6() == client.identity.ipv6)?;
+        let mut status_addresses = in_status(service);
+        let address = status_addresses.find(|address| address.is_ipv6() == client.identity.ipv6)?;
 
-        // With a macvlan, a leased address must also be in the `requestedIP` annotation, which `client.hint` holds.
+        // A Service with a macvlan may also have fixed addresses. Only a leased one is in its `requestedIP` annotation,
+        // which `client.hint` holds.
         let is_leased = client.macvlan.is_none() || client.hint == Some(address);
         if !is_leased {
             return None;
@@ -399,10 +404,11 @@ impl<'a> Clients<'a> {
         service: &Service,
         client: &DhcpClient,
     ) -> bool {
+        // Without a macvlan, the `loadbalancerIPs` annotation holds the DNS name.
         let annotation = if client.macvlan.is_some() { "macvlanName" } else { "loadbalancerIPs" };
         let own_value = service.annotations.get(annotation);
 
-        let by_address = self.published.get_or_init(|| by_status_address(self.all));
+        let by_address = self.services_by_address.get_or_init(|| by_status_address(self.all));
         let Some(users) = by_address.get(&address) else { return false };
         users.iter().all(|user| {
             let shares_client =
@@ -513,8 +519,11 @@ pub(super) fn place(
     }
 }
 
-/// Makes a VIP's `owner` the Kubernetes Lease that `lease_by_mac` has for the MAC address of its DHCP `identity`. The
-/// first VIP of each MAC address chooses that Lease. Does nothing if the VIP is not elected by a Lease.
+/// Puts a VIP from DHCP under the same Kubernetes Lease as all other VIPs with its MAC address, which is in `identity`.
+/// Does nothing if the VIP's `owner` is not elected by a Lease.
+///
+/// The first VIP of each MAC address chooses the Lease, and stores it in `lease_by_mac`. `None` stands for the default
+/// Lease.
 fn move_to_lease_of_mac(
     owner: &mut Owner,
     identity: &Identity,
@@ -530,6 +539,7 @@ fn move_to_lease_of_mac(
 
     let mac_lease = lease_by_mac.entry(identity.mac).or_insert(candidate);
     vip_lease.clone_from(mac_lease);
+    // These are the Leases of the other Services at this address. They must not repeat the VIP's own.
     other_leases.retain(|lease| Some(lease) != vip_lease.as_ref());
 }
 

@@ -169,8 +169,8 @@ impl Resolved {
         self.network.dhcp.values().filter_map(|client| client.address).collect()
     }
 
-    /// Adds the results of resolving DHCP and VLAN requests to `config`, which must already have the evaluated
-    /// Services: the Services that were set aside, the warnings, and the VLAN links and DHCP clients to create.
+    /// Adds the results of resolving DHCP and VLAN requests to `config`: the Services whose requests could not be met,
+    /// the warnings, and the VLAN links and DHCP clients to create. All other Services must be in `config` already.
     pub(super) fn apply(self, config: &mut Config, context: Context<'_>) {
         let Self { unserved, warnings, mut network, .. } = self;
 
@@ -187,6 +187,7 @@ impl Resolved {
             vlan.subnets = vip_subnets(vlan, config, context.rules);
         }
 
+        // Give each VIP from DHCP the interface, macvlan and Kubernetes Lease of its client.
         dhcp::place(&mut network, config, context.leases);
         config.network = Arc::new(network);
     }

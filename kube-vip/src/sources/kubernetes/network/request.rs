@@ -100,12 +100,12 @@ fn ddns_request(words: &[&str]) -> Result<DhcpRequest, ServiceCondition> {
     Err(invalid_addresses(words, "a single DNS name, because kube-vip.io/ddns is set"))
 }
 
-/// Builds the DHCP request of a Service that leases its addresses on a macvlan interface, from its annotations. `words`
-/// are its requested addresses, in which `0.0.0.0` and `::` stand for leases.
+/// Builds the DHCP request of a Service that leases its addresses on a macvlan interface, from its annotations. Among
+/// its `requested_addresses`, `0.0.0.0` and `::` stand for leases.
 fn macvlan_request(
     name: &Name,
     service: &Service,
-    words: &[&str],
+    requested_addresses: &[&str],
 ) -> Result<DhcpRequest, ServiceCondition> {
     let hostname = parse(service, "loadbalancerHostname", "a host name like web", host_name)?;
     let default_hostname = if service.annotations.is_on("ddns") { &*name.name } else { "" };
@@ -113,8 +113,11 @@ fn macvlan_request(
     let expected = "up to 15 letters, digits, dots, dashes or underscores";
     let link = parse(service, "macvlanName", expected, link_name)?;
 
-    let Some(addresses) = one_address_per_version(words.iter().copied()) else {
-        return Err(invalid_addresses(words, "at most one address per IP version with DHCP"));
+    let Some(addresses) = one_address_per_version(requested_addresses.iter().copied()) else {
+        return Err(invalid_addresses(
+            requested_addresses,
+            "at most one address per IP version with DHCP",
+        ));
     };
 
     Ok(DhcpRequest {
@@ -122,6 +125,7 @@ fn macvlan_request(
         // The default name has the first eight characters of the UID.
         link: link.unwrap_or_else(|| format!("vip-{:.8}", service.uid)),
         mac: parse(service, "hwaddr", "a unicast MAC address like 00:00:6c:12:34:56", unicast_mac)?,
+        // Only an annotated host name is also the client ID.
         client_id: hostname.unwrap_or_default().to_owned(),
         hostname: hostname.unwrap_or(default_hostname).to_owned(),
         rp_filter: parse(service, "rp_filter", "0, 1 or 2", rp_filter_mode)?,

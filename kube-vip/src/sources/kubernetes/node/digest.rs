@@ -21,10 +21,12 @@ pub(super) fn of_nodes(own_node: &str, snapshot: &Snapshot<'_>, published: &Link
     agentless::nodes(own_node, snapshot.nodes, published).hash(&mut hasher);
 
     for (name, node) in snapshot.nodes {
+        // A `spared` node is excluded or cordoned, and owns addresses only as a last resort.
         let Node { addresses, ready, spared, created, control_plane, pods, peers: _ } = node;
         (name, addresses, ready, spared, control_plane, pods).hash(&mut hasher);
         created.as_ref().map(|Time(timestamp)| *timestamp).hash(&mut hasher);
         (node.lacks_network(), node.is_only_cordoned()).hash(&mut hasher);
+        // An empty list hashes like a missing one, because both mean that there are no additional addresses.
         published.get(name).filter(|addresses| !addresses.is_empty()).hash(&mut hasher);
     }
     hasher.finish()

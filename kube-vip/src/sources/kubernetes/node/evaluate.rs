@@ -86,11 +86,12 @@ impl Node {
             return None;
         }
 
-        // At a "dirty" address, a port reservation or the result of duplicate address detection has changed.
         let mut catalog = self.catalog();
+        // At a "dirty" address, a port reservation or the result of duplicate address detection has changed.
         let dirty_addresses = self.claims.take_dirty_addresses();
 
-        // The fastest case: only the backends of some ports need to be replaced.
+        // The fastest case: only the backends of some ports need to be replaced. `delta` has the Services as they were
+        // at the last evaluation. The remaining scope, `Scope::Features`, also affects Services that have not changed.
         let last_services = &delta.services;
         let have_only_endpoints_changed = dirty_addresses.is_empty()
             && scope == Scope::Changed
@@ -121,11 +122,13 @@ impl Node {
 
         let links = self.links.borrow().clone();
         let vips = self.control_plane_vips(snapshot.names);
-        let published = link_addresses::published(snapshot.nodes, &current_config.link_addresses);
-        let inputs = self.evaluation_inputs(snapshot, (&links, &published), &vips)?;
+        let node_link_addresses =
+            link_addresses::published(snapshot.nodes, &current_config.link_addresses);
+        let inputs = self.evaluation_inputs(snapshot, (&links, &node_link_addresses), &vips)?;
 
         // Optional features such as DHCP rewrite the Services before the catalog evaluates them. The changes must
-        // therefore be computed against the rewritten Services of the last evaluation.
+        // therefore be computed against the rewritten Services of the last evaluation. Those are taken out of their
+        // mutex here, and `evaluate_with_features` stores the new ones.
         let (last_rewritten_services, last_config) = self.feature_steps().last.take()?;
         let delta = Delta { services: last_rewritten_services, ..delta };
         let (mut config, ports) = self.evaluate_with_features(services, &inputs, |rewritten| {
@@ -138,7 +141,8 @@ impl Node {
             )
         })?;
 
-        self.finish_config(&mut config, snapshot, &links, &published);
+        self.finish_config(&mut config, snapshot, &links, &node_link_addresses);
+        // `All` means that the result is a whole configuration, and not just some ports.
         Some(Change::All(Box::new(config), ports))
     }
 
@@ -163,13 +167,15 @@ impl Node {
         let AdmissionInputs { rules, nodes, interface, control_plane, links, .. } =
             inputs.admission_inputs;
 
-        // Gather the features' inputs, which include what their drivers have published, such as DHCP leases.
+        // Gather the inputs of DHCP and VLANs (`context`), and of the other features. `rules` are the settings for
+        // Services. The features' drivers publish data too, such as the DHCP leases (`bindings`).
         let published = &self.feature_data.borrow().clone();
         let context = network::Context {
             rules,
             dhcp: self.manager.dhcp,
             nodes,
             interface,
+            // The Kubernetes Leases that elect the addresses' owners.
             leases: &self.leases,
             bindings: bindings(published),
         };
@@ -181,6 +187,7 @@ impl Node {
             api_server: api_server_cluster_ip(),
         };
 
+        // Rewrite the Services.
         let resolved = self.feature_steps().resolve(
             services,
             context,
@@ -188,7 +195,7 @@ impl Node {
             links,
             &self.lease_namespace,
         );
-        // Leased addresses need no duplicate address detection, because their DHCP clients have done that.
+        // Addresses from DHCP need no duplicate address detection, because their DHCP clients have done that.
         self.claims.set_leased(resolved.leased());
 
         let (mut config, ports) = evaluate(&resolved.services)?;
@@ -213,7 +220,8 @@ impl Node {
     /// Bundles what is needed to evaluate Services, besides the Services themselves. Returns `None` if Services are
     /// disabled.
     ///
-    /// `published` has the nodes' addresses on additional interfaces, and `control_plane` the control plane's VIPs.
+    /// `links` are this node's interfaces, `published` all nodes' addresses on additional interfaces, and
+    /// `control_plane` the control plane's VIPs.
     fn evaluation_inputs<'a>(
         &'a self,
         snapshot: &Snapshot<'a>,
@@ -222,6 +230,7 @@ impl Node {
     ) -> Option<EvaluationInputs<'a>> {
         let manager = &self.manager;
         let rules = manager.services.as_ref()?;
+        // Whether this Node has the condition `NetworkUnavailable`.
         let lacks_network =
             snapshot.nodes.get(&manager.node).is_some_and(nodes::Node::lacks_network);
         let pools = Pools {
@@ -233,6 +242,8 @@ impl Node {
             lacks_network,
         };
 
+        let api_server_url = self.server.server();
+        let dns_answers = snapshot.names;
         let admission_inputs = AdmissionInputs {
             rules,
             pools: Some(pools),
@@ -241,11 +252,12 @@ impl Node {
             links,
             interface: &self.interface,
             control_plane,
-            server: self.server.server(),
-            names: snapshot.names,
+            server: api_server_url,
+            names: dns_answers,
             wireguard: self.wireguard.wireguard.as_deref(),
         };
 
+        // The device to which routed VIPs are assigned, if any.
         let vip_device = routing::service_vip_device(&self.manager, self.device.as_ref());
         Some(EvaluationInputs {
             claims: &self.claims,
@@ -295,29 +307,32 @@ impl Node {
         wanted
     }
 
-    /// Builds this node's whole configuration and the Service ports from a `snapshot` of the cluster. `published` holds
-    /// the nodes' addresses on additional interfaces, as of the last evaluation.
+    /// Builds this node's whole configuration and the Service ports from a `snapshot` of the cluster.
+    /// `last_link_addresses` holds the nodes' addresses on additional interfaces, as of the last evaluation.
     fn build_config(
         &self,
         snapshot: &Snapshot<'_>,
-        published: &LinkAddresses,
+        last_link_addresses: &LinkAddresses,
     ) -> Result<(Config, ServicePorts), ConfigError> {
         let vips = self.control_plane_vips(snapshot.names);
         let links = self.links.borrow().clone();
         let mut config = self.base_config(snapshot, &links, &vips)?;
 
-        let published = link_addresses::published(snapshot.nodes, published);
-        let agentless = agentless::nodes(&self.manager.node, snapshot.nodes, &published);
+        let node_link_addresses = link_addresses::published(snapshot.nodes, last_link_addresses);
+        let agentless = agentless::nodes(&self.manager.node, snapshot.nodes, &node_link_addresses);
         Arc::make_mut(&mut config.features).agentless_nodes = Arc::new(agentless);
 
         // Later changes of Nodes need another full evaluation only if they change this hash.
-        let digest = digest::of_nodes(&self.manager.node, snapshot, &published);
+        let digest = digest::of_nodes(&self.manager.node, snapshot, &node_link_addresses);
         self.nodes_digest.store(digest, Ordering::Relaxed);
 
-        // Add the Services if they are enabled. Otherwise small eBPF maps suffice.
+        // Add the Services. There are inputs for that only if Services are enabled; otherwise small eBPF maps suffice.
         let mut ports = ServicePorts::default();
-        if let Some(inputs) = self.evaluation_inputs(snapshot, (&links, &published), &vips) {
+        if let Some(inputs) =
+            self.evaluation_inputs(snapshot, (&links, &node_link_addresses), &vips)
+        {
             self.prepare_for_services(&mut config, snapshot);
+            // There is no result until the Services have been listed and any WireGuard tunnels are known.
             if let Some((full_config, service_ports)) =
                 self.with_all_services(&config, snapshot, &inputs)
             {
@@ -330,7 +345,7 @@ impl Node {
         }
         config.limits = capacity::with_max_flows(&config.limits, self.max_flows);
 
-        self.finish_config(&mut config, snapshot, &links, &published);
+        self.finish_config(&mut config, snapshot, &links, &node_link_addresses);
         Ok((config, ports))
     }
 
@@ -343,6 +358,8 @@ impl Node {
         vips: &[IpAddr],
     ) -> Result<Config, ConfigError> {
         let nodes = snapshot.nodes;
+        // `interface` carries the traffic. `device` is one such as `lo` that only holds addresses, if that is
+        // configured.
         let host = Host {
             interface: self.interface.clone(),
             addresses: self.addresses(links, nodes, vips),
@@ -360,10 +377,12 @@ impl Node {
         let features = Arc::make_mut(&mut config.features);
         features.preferred_node.clone_from(&self.manager.preferred_node);
         features.node_labels = Arc::new(node_labels);
-        // Record which of the usual Leases another load balancer needs for itself.
+        // Tell the optional features whether another load balancer uses our default Lease for Services or for
+        // allocating addresses. `data` stores one value of each type.
         features.data.set(self.taken_leases);
 
         let device = self.device.as_ref();
+        // `secret_routers` are the BGP routers that a Secret lists.
         routing::add(&mut config, &self.manager, device, snapshot, links, &self.secret_routers)?;
         Ok(config)
     }
@@ -379,6 +398,8 @@ impl Node {
     /// Adds the settings that Services need to `config`. Two of them are fixed when they are first determined: the
     /// sizes of the eBPF maps, and the addresses that this node announced before the agent started.
     fn prepare_for_services(&self, config: &mut Config, snapshot: &Snapshot<'_>) {
+        // Make the load balancers reachable from Pods, and mirror the Services' traffic to another interface if
+        // configured.
         services::prepare(config);
         config.mirror = self.mirror();
 
@@ -389,6 +410,7 @@ impl Node {
 
         if let Some((services, _)) = snapshot.services {
             let last_owned = self.last_owned.get_or_init(|| self.owned_addresses(services));
+            // `data` stores one value of each type, for the optional features to read.
             Arc::make_mut(&mut config.features).data.set(last_owned.clone());
         }
     }
@@ -410,8 +432,8 @@ impl Node {
         LastOwned(Arc::new(addresses))
     }
 
-    /// Returns a copy of `base` to which all Services are added, and their ports. Returns `None` until the Services
-    /// have been listed and, in WireGuard mode, the tunnels are known.
+    /// Adds all Services to a copy of `base`. Returns that configuration, and the Services' ports. Returns `None` until
+    /// the Services have been listed and, in WireGuard mode, the tunnels are known.
     fn with_all_services(
         &self,
         base: &Config,
@@ -423,9 +445,10 @@ impl Node {
             return None;
         }
 
-        self.evaluate_with_features(services, inputs, |services| {
+        // Optional features such as DHCP rewrite the Services before they are evaluated.
+        self.evaluate_with_features(services, inputs, |rewritten| {
             let mut config = base.clone();
-            let ports = self.catalog().add_all(&mut config, inputs, (services, slices));
+            let ports = self.catalog().add_all(&mut config, inputs, (rewritten, slices));
             Some((config, ports))
         })
     }
@@ -437,7 +460,7 @@ impl Node {
         config: &mut Config,
         snapshot: &Snapshot<'_>,
         links: &Links,
-        published: &LinkAddresses,
+        node_link_addresses: &LinkAddresses,
     ) {
         // An IPv6 pool counts even while unused, because loading the IPv6 programs later would delay a takeover from
         // MetalLB.
@@ -447,8 +470,10 @@ impl Node {
         Arc::make_mut(&mut config.network).dhcp.extend(ddns_clients);
         self.add_uplinks(config, links);
 
-        // This covers all links, because the peers on a link must be known before its first Service appears.
-        config.link_addresses = link_addresses::on_link_peer_addresses(config, links, published);
+        // Include the links that no Service uses yet, because the peers on a link must be known before its first
+        // Service appears.
+        config.link_addresses =
+            link_addresses::on_link_peer_addresses(config, links, node_link_addresses);
     }
 
     /// Returns the settings for mirroring the traffic of the Services' interface to another one, if that is configured.

@@ -61,6 +61,8 @@ fn correct_services_interface(manager: &mut Manager, interface: &str, links: &Li
         primary.clone_into(name);
     }
 
+    // In routed modes it is normal to name a device that carries no traffic and only holds the addresses. With ARP,
+    // `lo` or a dummy device is a mistake, and gets a warning.
     if manager.mode.is_routed() {
         if uplink::is_address_only_device(name, links) {
             services.interface = None;
@@ -116,14 +118,15 @@ impl Node {
     }
 
     /// Returns the interface that `vip_servicesinterface` names, if it exists, is Ethernet, and is not the main
-    /// interface for VIPs. It needs the eBPF programs even without Services, because packets may arrive there as soon
-    /// as another node sees one.
+    /// interface for VIPs. It needs the eBPF programs even before this agent knows of any Service, because another node
+    /// may see a Service first, and send its packets there.
     fn services_interface(&self, links: &Links) -> Option<String> {
         let services = self.manager.services.as_ref()?;
         let Some(VipInterface::Named(name)) = &services.interface else { return None };
 
         let link = links.get(name)?;
-        if *name == self.interface || link.mac == Mac::default() {
+        let is_ethernet = link.mac != Mac::default();
+        if *name == self.interface || !is_ethernet {
             return None;
         }
         Some(name.clone())

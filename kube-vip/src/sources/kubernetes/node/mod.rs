@@ -70,37 +70,41 @@ pub async fn follow(
     follow_with_dhcp(manager, server, leases, channels::constant(None)).await
 }
 
-/// Like [`follow`], with the leases from [`Dhcp::bindings`](crate::features::dhcp::Dhcp::bindings).
+/// Starts the Kubernetes configuration source like [`follow`], and also gives it the DHCP leases (`bindings`) from
+/// [`Dhcp::bindings`](crate::features::dhcp::Dhcp::bindings). `shards` are the Kubernetes Leases that Service addresses
+/// are spread over.
 ///
 /// # Errors
 /// The settings are invalid for this host.
 pub async fn follow_with_dhcp(
     manager: Manager,
     server: &Access,
-    leases: Option<&Shards>,
+    shards: Option<&Shards>,
     bindings: watch::Receiver<Option<DhcpBindings>>,
 ) -> anyhow::Result<(Source, Watches)> {
+    // The publisher passes the data of optional features, here only DHCP, to the source.
     let publisher = Publisher::default();
     publisher.publish(bindings);
 
     let options = ManagerOptions::default();
     let (source, watches, _) =
-        follow_with_features(manager, &options, server, leases, &publisher).await?;
+        follow_with_features(manager, &options, server, shards, &publisher).await?;
     Ok((source, watches))
 }
 
 /// Starts the Kubernetes configuration source: builds this node's first configuration, and spawns the task that keeps
 /// it up to date. Also returns the watches that other parts of the agent share.
 ///
-/// `leases` are the Leases that Service addresses are sharded over. Optional features, such as DHCP, pass their data in
+/// `shards` are the Leases that Service addresses are sharded over. Optional features, such as DHCP, pass their data in
 /// through `publisher`.
 pub(crate) async fn follow_with_features(
     mut manager: Manager,
     options: &ManagerOptions,
     server: &Access,
-    leases: Option<&Shards>,
+    shards: Option<&Shards>,
     publisher: &Publisher,
 ) -> anyhow::Result<(Source, Watches, PoolWatches)> {
+    // `uplinks.first` is the main interface for VIP traffic. `uplinks.device` only holds addresses, like `lo`.
     let (uplinks, links) = select_interfaces(&mut manager).await?;
     let local = LocalNode {
         name: manager.node.clone(),
@@ -113,7 +117,7 @@ pub(crate) async fn follow_with_features(
     let mut node = Node {
         claims: Claims::start(server, &manager, cluster.nodes()),
         server: server.clone(),
-        shards: leases.cloned(),
+        shards: shards.cloned(),
         leases: Vec::new(),
         taken_leases: TakenLeases::default(),
         lease_namespace: lease_namespace(&manager).unwrap_or_default(),
@@ -132,6 +136,8 @@ pub(crate) async fn follow_with_features(
         catalog: Mutex::default(),
         nodes_digest: AtomicU64::default(),
     };
+    // Wait for the first lists, and for the watch of WireGuard tunnels. Then fill in `node.leases`, avoiding a Lease
+    // that another load balancer has taken.
     let tunnels = node.wait_for_inputs(&mut cluster).await;
     node.choose_leases(*cluster.taken_leases.borrow_and_update());
 
@@ -286,8 +292,11 @@ impl Node {
     /// another load balancer has `taken` the usual Lease, all Services move to this installation's own.
     fn choose_leases(&mut self, taken: TakenLeases) {
         self.taken_leases = taken;
+        let is_services_lease_taken = taken.services;
+
+        // In this list, `None` stands for the agent's default Lease.
         self.leases = match &self.shards {
-            Some(shards) if taken.services => {
+            Some(shards) if is_services_lease_taken => {
                 let name = self.server.installation().services_lease();
                 vec![Some(LeaseName { name, ..shards.first.clone() })]
             }

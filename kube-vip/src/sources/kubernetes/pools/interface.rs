@@ -22,8 +22,9 @@ pub(super) fn allowed<'a>(advertisements: &[&'a Advertisement]) -> Vec<&'a Strin
 /// Chooses the interface on which a pool's `address` is announced, and stores it in `exposure`. `allowed` lists the
 /// pool's interfaces; if it is empty, any will do.
 ///
-/// An interface that was requested stays if it is allowed. Otherwise the choice is the allowed interface in the
-/// address's subnet, then the first allowed one, then the `uplink`. The pool's other interfaces then answer too.
+/// An interface that was requested stays if it is allowed, and is then the only one. Otherwise the choice is the
+/// allowed interface in the address's subnet, then the first allowed one, then the `uplink`. After such a choice, the
+/// other allowed interfaces answer for the address too.
 pub(super) fn choose(
     exposure: &mut Exposure,
     address: IpAddr,
@@ -43,6 +44,7 @@ pub(super) fn choose(
 
     let existing = existing_interfaces(allowed, links);
     let candidates = links.iter().filter(|(name, _)| allows_any || existing.contains(name));
+    // The smallest matching subnet wins, and the uplink wins a tie.
     let in_subnet = longest_match(candidates, address, uplink);
     let first_allowed = existing.first().or(allowed.first()).copied();
     let chosen = in_subnet.or(first_allowed).unwrap_or(uplink);
@@ -56,6 +58,7 @@ pub(super) fn choose(
     // `None` stands for the uplink.
     exposure.interface =
         if chosen == uplink { None } else { Some(VipInterface::Named(chosen.clone())) };
+    // These are the further interfaces that answer for the address.
     exposure.reach.interfaces = other_interfaces(existing, chosen, links);
 }
 

@@ -124,7 +124,8 @@ impl AdvertisedAddress<'_> {
     /// Makes the election of the address's owner prefer the `routing_nodes`, which are those that can announce its
     /// route. That matters only if no node but the owner announces the route.
     fn prefer_routing_nodes(&self, node_rule: &mut NodeRule, routing_nodes: &Selector) {
-        // If the address is also announced by ARP, other nodes announce its route too, unless it is used for egress.
+        // A route normally comes only from the owner. The exception is an address that is also announced by ARP (is "on
+        // link") and is not used for egress: other nodes announce its route too.
         let is_routed_only_by_owner =
             !self.is_on_link() || self.service.annotations.is_on("egress");
         if !is_routed_only_by_owner || *routing_nodes == node_rule.eligible {
@@ -211,12 +212,13 @@ impl<'a> Pools<'a> {
         advertised: &AdvertisedAddress<'_>,
         config: &Config,
     ) -> Result<(), ServiceCondition> {
-        // The primary advertisements are those by ARP, or else those by routes.
+        // ARP advertisements decide the method if there are any. Otherwise the route advertisements do.
         if let Some(first) = advertised.primary().first() {
             exposure.announce = self.announce_method(first);
         }
 
-        // Decide which nodes may hold the address, and whether one of them must be elected.
+        // Decide which nodes may hold the address, and whether one of them must be elected. `service_rule` comes from
+        // the Service's annotations, and `node_rule` adds the restrictions of the advertisements.
         let service_rule = annotations::node_rule(advertised.service, &mut exposure.warnings)?;
         let mut node_rule = combine_node_rules(advertised.primary(), &service_rule);
         self.check_node_rule(&node_rule, &mut exposure.warnings)?;
@@ -226,9 +228,11 @@ impl<'a> Pools<'a> {
             self.add_routes(exposure, advertised, &service_rule, &node_rule, config);
             advertised.prefer_routing_nodes(&mut node_rule, &exposure.routing_nodes);
         }
+        // Only a pool's ARP advertisements can name interfaces.
         if advertised.pool.is_some() && advertised.is_on_link() {
             self.choose_interface(exposure, advertised, config);
         }
+        // MetalLB may still be announcing an address from one of its pools.
         if advertised.is_metallb() {
             self.check_metallb_speakers_are_gone(exposure)?;
         }
@@ -295,16 +299,17 @@ impl<'a> Pools<'a> {
         config: &Config,
     ) {
         let address = advertised.address;
-        let routed = &advertised.routed;
+        let route_advertisements = &advertised.routed;
+        // Each advertisement has its own node selector, so the request adds only the Service's restrictions.
         let request = routes::Request {
             address,
-            advertisements: routed,
+            advertisements: route_advertisements,
             nodes: &service_rule.eligible,
             is_metallb: advertised.is_metallb(),
         };
         routes::add(self, &request, config, exposure);
 
-        let nodes_with_router: Vec<Selector> = routed
+        let nodes_with_router: Vec<Selector> = route_advertisements
             .iter()
             .map(|advertisement| {
                 routes::nodes_with_router(self.policy, self.manager, advertisement)
@@ -316,7 +321,7 @@ impl<'a> Pools<'a> {
             if advertised.is_on_link() { &service_rule.eligible } else { &combined_rule.eligible };
         exposure.routing_nodes = Selector::union(&nodes_with_router).and(eligible);
 
-        if let Some(warning) = self.missing_route_warning(address, routed, exposure) {
+        if let Some(warning) = self.missing_route_warning(address, route_advertisements, exposure) {
             exposure.warnings.push(warning);
         }
     }
@@ -341,7 +346,8 @@ impl<'a> Pools<'a> {
     /// `has_node_rule` says that some nodes are required or preferred.
     ///
     /// All addresses under a Lease move together. So an address that is restricted to certain nodes or interfaces gets
-    /// its pool's Lease if the whole pool has the same restrictions, and otherwise the Service's own.
+    /// its pool's Lease if the whole pool has the same restrictions, and otherwise the Service's own. Some addresses
+    /// that must follow their Pods get the Service's own Lease too.
     fn dedicated_lease(
         self,
         advertised: &AdvertisedAddress<'_>,
@@ -351,10 +357,13 @@ impl<'a> Pools<'a> {
         let is_restricted = has_node_rule || advertised.selects_interfaces();
         let uses_arp_and_routes = advertised.is_on_link() && advertised.is_routed();
 
+        // The Service's own annotations select nodes.
         let has_own_rule = has_node_rule && selects_nodes(service);
-        // With `externalTrafficPolicy: Local`, the address must be able to move to a node with one of its Pods.
+        // With `externalTrafficPolicy: Local`, the address must be able to move to a node with one of its Pods. This
+        // applies only to the three kinds of address below; a plain one stays under the shared Lease.
         let follows_pods = service.policy == "Local"
             && (is_restricted || advertised.is_metallb() || uses_arp_and_routes);
+        // The advertisements select only some Services, so others in the pool may have different restrictions.
         let differs_within_pool = is_restricted && advertised.selects_services();
         if has_own_rule || follows_pods || differs_within_pool {
             return Some(LeaseName::of_service(advertised.name));
@@ -466,6 +475,7 @@ impl<'a> Pools<'a> {
         let mut usable = Vec::new();
         let mut problems = Vec::new();
         for advertisement in self.policy.advertisements(pool) {
+            // `matches` returns `None` while the Services' labels are needed but not listed yet.
             let is_selected = self
                 .policy
                 .matches(&advertisement.services, Kind::Service, &service.to_string())
@@ -474,8 +484,9 @@ impl<'a> Pools<'a> {
                 continue;
             }
 
-            if let Some(reason) = self.why_unusable(advertisement, definition) {
-                let text = format!("pool {name} is to be announced by {reason}");
+            if let Some(method_and_remedy) = self.why_unusable(advertisement, definition) {
+                // For example "ARP; set vip_arp".
+                let text = format!("pool {name} is to be announced by {method_and_remedy}");
                 problems.push(not_announced(text));
             } else {
                 usable.push(advertisement);
@@ -515,6 +526,7 @@ impl<'a> Pools<'a> {
     /// not announced twice.
     fn check_metallb_speakers_are_gone(self, exposure: &Exposure) -> Result<(), ServiceCondition> {
         let Some(metallb) = &self.policy.metallb else { return Ok(()) };
+        // `Link` is ARP or NDP, and the other methods use routes.
         let is_announced_by_metallb = match exposure.announce {
             Announce::Link => metallb.holds_link(),
             _ => metallb.holds_routes(),
@@ -523,7 +535,8 @@ impl<'a> Pools<'a> {
             return Ok(());
         }
 
-        // Report a warning already, which would otherwise show only after kube-vip has taken over from MetalLB.
+        // If the address has a warning, put that into the error, so that the user can fix it before kube-vip takes
+        // over.
         if let Some(warning) = exposure.warnings.first() {
             let text = format!("once MetalLB's speakers are gone, {}", warning.text);
             return Err(ServiceCondition::new(warning.reason, text));

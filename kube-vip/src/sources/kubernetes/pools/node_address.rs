@@ -22,7 +22,8 @@ impl Pools<'_> {
         service: &Service,
         addresses: &[IpAddr],
     ) -> Result<Option<ServiceCondition>, ServiceCondition> {
-        // `node_ports` returns the allowed ports only for an address that a pool declares to be a node's own.
+        // `node_ports` is unrelated to Kubernetes NodePorts. If a pool declares an address to be a node's own, it
+        // returns the ports that Services may use there.
         let Some(node_address) =
             addresses.iter().find(|address| self.policy.node_ports(**address).is_some())
         else {
@@ -50,6 +51,7 @@ impl Pools<'_> {
         let text = format!(
             "{node_address} is a node's own address, so only that node's service proxy serves it"
         );
+        // `waits` keeps this from being logged as a warning.
         Ok(Some(ServiceCondition { reason: "AllocatedOnly", text, waits: true }))
     }
 }

@@ -64,11 +64,12 @@ fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
         source_interface: None,
     };
 
-    // MetalLB's native BGP speaker reaches distant routers even without `ebgpMultiHop`. So a peer with an address and
-    // without BFD counts as multihop too.
+    // MetalLB's native BGP speaker reaches distant routers even without `ebgpMultiHop`. A peer may have been written
+    // for that speaker unless it uses BFD or has no address, which need FRR. So it counts as multihop too.
     let is_multihop = peer.multihop || (peer.bfd.is_none() && peer.address.is_some());
     let router = Router {
         port: peer.port,
+        // An empty password gives `None`. One that is too long was refused when the resource was read.
         password: Password::new(&peer.password).ok().flatten(),
         ttl: is_multihop.then_some(u8::MAX),
         bfd: peer.bfd.map(|(receive, transmit, multiplier)| Timers {
@@ -161,10 +162,11 @@ pub(super) struct Request<'a> {
     pub(super) is_metallb: bool,
 }
 
-/// Computes the BGP routes that this node announces for a pool's address, and stores them in `exposure`.
+/// Computes the BGP routes that this node announces for a pool's address, and stores them in `exposure`, which says how
+/// the address is announced.
 ///
-/// Its `rule.routes` stays `None` in the usual case of a plain host route to every router, and is an empty list if this
-/// node announces nothing.
+/// Host routes go into `exposure.rule.routes`, where `None` means the default of a plain route to every router. Shorter
+/// prefixes go into `exposure.reach.aggregates`.
 pub(super) fn add(
     pools: Pools<'_>,
     request: &Request<'_>,
@@ -178,6 +180,7 @@ pub(super) fn add(
 
     let advertisements = advertisements_of_node(pools, request, node);
     if advertisements.is_empty() {
+        // This node announces nothing.
         exposure.rule.routes = Some(Vec::new());
         return;
     }
@@ -219,6 +222,8 @@ fn advertisements_of_node<'a>(
     let mut advertisements = request.advertisements.to_vec();
     advertisements.retain(|advertisement| selects_node(policy, &advertisement.nodes, node));
 
+    // MetalLB skips a node that has the condition `NetworkUnavailable`. `lacks_network` says so of the local node,
+    // which is `node`.
     let is_excluded_by_metallb =
         request.is_metallb && (pools.lacks_network || has_exclusion_label(policy, node));
     if advertisements.is_empty()
@@ -258,8 +263,8 @@ fn prefixes_for_router(
 
 /// Returns the prefixes to announce for `address`, each with the merged BGP attributes of its advertisements.
 ///
-/// An advertisement may ask for an aggregate that is larger than the address's range in the pool. A host route is
-/// announced instead, with the `NO_EXPORT` community so that it stays in the router's AS.
+/// If an advertisement asks for an aggregate that is larger than the address's range in the pool, a host route is
+/// announced instead. It has the `NO_EXPORT` community so that it stays in the router's AS.
 fn prefixes<'a>(
     policy: &Policy,
     advertisements: impl Iterator<Item = &'a Advertisement>,
@@ -277,6 +282,7 @@ fn prefixes<'a>(
             Some(prefix) => by_prefix.entry(prefix).or_default(),
             None => oversized.get_or_insert_default(),
         };
+        // `a.over(b)` has the communities of both. For other attributes, `a` wins.
         *merged = merged.over(&attributes);
     }
 

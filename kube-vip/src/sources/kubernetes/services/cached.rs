@@ -12,7 +12,8 @@ use crate::sources::kubernetes::capacity::{self, MAX_EXTRA_SLOTS};
 
 impl<'a> Builder<'a, '_> {
     /// Adds an unchanged Service from its cache entry. Returns false, and adds nothing, if it must be evaluated afresh:
-    /// it has warnings, depends on where its Pods run, no longer fits, or conflicts with another.
+    /// its result was not cached, or it has warnings, depends on where its Pods run, no longer fits into the eBPF maps,
+    /// or conflicts with another Service.
     pub(super) fn add_cached(&mut self, name: &'a Name, entry: &CacheEntry) -> bool {
         let CacheEntry { service, balancers, .. } = entry;
         let Some(evaluated) = &entry.evaluated else { return false };
@@ -26,6 +27,7 @@ impl<'a> Builder<'a, '_> {
             }
         }
 
+        // The last test also reserves the backends, which is then confirmed or undone.
         let fits = self.has_room_for(vips, balancers)
             && !self.has_conflict(name, vips, balancers)
             && self.reserve_backends(balancers);
@@ -56,6 +58,7 @@ impl<'a> Builder<'a, '_> {
 
     /// Whether a node has one of the addresses, or another Service one of the ports.
     fn has_conflict(&self, name: &Name, vips: &[IpAddr], balancers: &[Arc<LoadBalancer>]) -> bool {
+        // A Node may report an address as its own, or a pool may declare it to be a node's.
         if vips.iter().any(|vip| self.node_by_address.contains_key(vip)) {
             return true;
         }

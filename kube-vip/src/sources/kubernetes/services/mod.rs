@@ -53,7 +53,8 @@ pub(super) fn prepare(config: &mut Config) {
     }
 }
 
-/// Adds the Services that `rules` select to `config`, and returns their ports. The result is the same on all nodes.
+/// Adds the Services that the settings in `rules` select to `config`, and returns their ports. The result is the same
+/// on all nodes.
 ///
 /// Their routed VIPs are assigned to `vip_device`. Addresses without their own Lease are spread over `leases`, in which
 /// `None` means the default Lease.
@@ -69,22 +70,23 @@ pub(super) fn add(
     let mut own_services = own_services_by_age(services, &rules.class);
 
     let mut builder = Builder::new(config, rules, vip_device, leases, snapshot, &nodes);
-    let mut changed_entries = builder.add_all(&own_services, slices, cache);
+    let mut changed_cache_entries = builder.add_all(&own_services, slices, cache);
 
     if builder.is_full {
         // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
         own_services = in_fair_share_order(&own_services, slices, snapshot.names, config);
 
         // Free the first pass's results before the second pass allocates its own.
-        drop(changed_entries);
+        drop(changed_cache_entries);
         // Port conflicts are still decided by age, as in the first pass.
         let first_pass_port_owners = builder.port_owners;
         builder = Builder::new(config, rules, vip_device, leases, snapshot, &nodes);
         builder.first_pass_port_owners = first_pass_port_owners;
-        changed_entries = builder.add_all(&own_services, slices, cache);
+        changed_cache_entries = builder.add_all(&own_services, slices, cache);
     }
 
-    // Move the builder's results into the configuration.
+    // Move the builder's results into the configuration. `address_rules` restrict the nodes and routes of single
+    // addresses, and `reaches` has their further interfaces and aggregate routes.
     let spare_backends = builder.spare_backends();
     let Builder { ports, vips, evaluated, address_rules, reaches, .. } = builder;
     config.vips = vips.into_iter().collect();
@@ -93,7 +95,8 @@ pub(super) fn add(
     features.set_reaches(reaches.into_iter().collect());
     report_services(config, evaluated, services, &rules.class);
 
-    cache.store(changed_entries, &own_services, spare_backends);
+    // The cache also remembers how many more backends fit into the eBPF maps.
+    cache.store(changed_cache_entries, &own_services, spare_backends);
     ports.into_iter().collect()
 }
 
@@ -147,8 +150,9 @@ fn nodes_by_address(nodes: &Nodes) -> HashMap<IpAddr, &String> {
 }
 
 /// Returns the DNS names that this agent's Services give as their addresses and that must be resolved, each with its
-/// namespace. Skips the Services that lease their name's address by DHCP (`ddns`), and the names beyond a namespace's
-/// quota.
+/// namespace. `rules` are the agent's settings for Services.
+///
+/// Skips the names beyond a namespace's quota. Also skips Services with `ddns`, which get their address from DHCP.
 pub(super) fn names<'a>(
     services: &'a Objects,
     rules: &'a Services,
@@ -215,10 +219,13 @@ struct Builder<'a, 'c> {
 
 impl<'a, 'c> Builder<'a, 'c> {
     /// Starts a pass over the Services, with no ports taken and only the VIPs that `config` already has.
+    ///
+    /// `rules` are the agent's settings for Services. Routed VIPs are assigned to `vip_device`. Addresses without their
+    /// own Lease are spread over `leases`, in which `None` means the default Lease.
     fn new(
         config: &'c Config,
         rules: &'c Services,
-        holding: Holding,
+        vip_device: Holding,
         leases: &'c [Option<LeaseName>],
         snapshot: &'c Snapshot<'c>,
         nodes: &'c HashMap<IpAddr, &'c String>,
@@ -227,7 +234,7 @@ impl<'a, 'c> Builder<'a, 'c> {
 
         Self {
             rules,
-            holding,
+            holding: vip_device,
             leases,
             first_pass_port_owners: HashMap::new(),
             port_owners: HashMap::new(),
@@ -287,8 +294,9 @@ impl<'a, 'c> Builder<'a, 'c> {
         slices: &[Arc<Slice>],
         cached: Option<&CacheEntry>,
     ) -> Option<CacheEntry> {
-        let up_to_date = cached.filter(|entry| entry.is_derived_from(service, slices));
-        if let Some(entry) = up_to_date
+        // Even with the same inputs, `add_cached` refuses if the Service has warnings, conflicts, or no longer fits.
+        let entry_for_same_inputs = cached.filter(|entry| entry.is_derived_from(service, slices));
+        if let Some(entry) = entry_for_same_inputs
             && self.add_cached(name, entry)
         {
             return None;
@@ -301,15 +309,18 @@ impl<'a, 'c> Builder<'a, 'c> {
         let evaluated = reuse(old_evaluated, evaluated);
         self.evaluated.push(Arc::clone(&evaluated));
 
-        // The evaluation sets this flag if its result depends on where the Pods run. Such a result is not reused.
+        // `add_uncached` sets this flag if its result depends on where the Pods run. Read it, and reset it for the next
+        // Service.
         let depends_on_pods = std::mem::take(&mut self.depends_on_pods);
 
         // If the same inputs have given the same load balancers, the cache entry can stay.
-        let is_unchanged = up_to_date.is_some() && all_ptr_eq(old_balancers, &balancers);
-        if is_unchanged && !depends_on_pods {
+        let has_same_result =
+            entry_for_same_inputs.is_some() && all_ptr_eq(old_balancers, &balancers);
+        if has_same_result && !depends_on_pods {
             return None;
         }
 
+        // An entry without `evaluated` makes the next pass evaluate the Service again.
         let is_reusable = !depends_on_pods && is_cacheable(service, &evaluated);
         Some(CacheEntry {
             service: Arc::clone(service),
@@ -320,7 +331,7 @@ impl<'a, 'c> Builder<'a, 'c> {
     }
 
     /// Evaluates and adds one Service. Returns its entry for the configuration, which lists any errors and warnings,
-    /// and its load balancers. Those that equal one of the `old_balancers` reuse its `Arc`.
+    /// and its load balancers. An unchanged load balancer keeps its `Arc` from `old_balancers`.
     fn add_uncached(
         &mut self,
         name: &'a Name,
@@ -328,6 +339,7 @@ impl<'a, 'c> Builder<'a, 'c> {
         slices: &[Arc<Slice>],
         old_balancers: &[Arc<LoadBalancer>],
     ) -> (config::Service, Vec<Arc<LoadBalancer>>) {
+        // Start with an entry that has no addresses yet. `troubles` collects its errors and warnings.
         let mut evaluated = without_addresses(name, service);
         evaluated.troubles.extend(quota::excess(service));
         evaluated.troubles.extend(annotations::warnings(service));
@@ -341,8 +353,8 @@ impl<'a, 'c> Builder<'a, 'c> {
             }
         };
 
-        // Only an unserved Service records its last owner and the status to write. For a served one, every status
-        // update by its owner would otherwise change the configuration.
+        // Only an unserved Service records its last owner, and the status to write (`true_status`). For a served one,
+        // every status update by its owner would otherwise change the configuration.
         if evaluated.vips.is_empty() {
             evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
             evaluated.true_status = status_to_write(service, evaluated.true_status.take());
@@ -405,7 +417,7 @@ impl<'a, 'c> Builder<'a, 'c> {
         let exposures = match self.exposures(name, service, &vips) {
             Ok(exposures) => exposures,
             Err(condition) => {
-                // The addresses still go into the Service's status, although nobody announces them.
+                // Nobody announces the addresses, but they still go into the status to write (`true_status`).
                 evaluated.true_status = addresses::admitted_status(service, &vips);
                 return Err(condition);
             }
@@ -421,7 +433,8 @@ impl<'a, 'c> Builder<'a, 'c> {
         // `LEASES` is the number of VIPs that fit into the eBPF maps.
         if !self.has_room_for_vips(&vips) {
             let remedy = "several Services may share one";
-            return Err(self.mark_full(LEASES, "addresses", remedy));
+            let limit_error = self.mark_full(LEASES, "addresses", remedy);
+            return Err(limit_error);
         }
 
         let balancers = self.reserve_ports(evaluated, &request, old_balancers)?;
@@ -434,8 +447,10 @@ impl<'a, 'c> Builder<'a, 'c> {
         Ok(balancers)
     }
 
-    /// Fails if the Service must not be announced until it has a ready endpoint. Lesser problems become warnings in
-    /// `evaluated`: that only its open connections are draining, or that no Pod runs where its route needs one.
+    /// Fails if the Service must not be announced until it has a ready endpoint.
+    ///
+    /// Two lesser problems become warnings in `evaluated.troubles`: the Service is draining its last connections, or no
+    /// Pod runs on a node that may announce its route.
     fn check_endpoints(
         &mut self,
         evaluated: &mut config::Service,
@@ -448,7 +463,7 @@ impl<'a, 'c> Builder<'a, 'c> {
         if is_draining {
             evaluated.troubles.push(pending::no_endpoints(vips, slices, is_draining));
         } else if awaits_endpoints(self.rules, service, slices) {
-            // Some controllers create endpoints only once the status has an address.
+            // Some controllers create endpoints only once the status has an address. So set the status to write.
             evaluated.true_status = addresses::admitted_status(service, vips);
             return Err(pending::no_endpoints(vips, slices, is_draining));
         } else {
@@ -458,7 +473,7 @@ impl<'a, 'c> Builder<'a, 'c> {
     }
 
     /// Returns the VIPs that the Service requests. Fails if it has none, or if one is a node's address. A DNS name that
-    /// does not resolve only adds a warning to `evaluated`, provided that the Service has other addresses.
+    /// does not resolve only adds a warning to `evaluated.troubles`, provided that the Service has other addresses.
     fn resolve_vips(
         &self,
         evaluated: &mut config::Service,
@@ -466,7 +481,8 @@ impl<'a, 'c> Builder<'a, 'c> {
     ) -> Result<Vec<IpAddr>, ServiceCondition> {
         let (vips, dns_error) = addresses::resolve(service, self.names)?;
 
-        // A pool may hand out a node's own address. The Service then gets only a status, and no VIP.
+        // A pool may hand out a node's own address. The Service then gets only a status to write (`true_status`), and
+        // no VIP. That is no fault, but the `Err` ends its evaluation.
         if let Some(pools) = self.pools
             && let Some(note) = pools.node_address(service, &vips)?
         {
@@ -529,7 +545,7 @@ fn is_cacheable(service: &Service, evaluated: &config::Service) -> bool {
 /// Returns an error if one of the Service's EndpointSlices was dropped because it is invalid (`Sense`) or over quota
 /// (`Room`). Of several errors, the same one is always chosen.
 fn dropped_slice_condition(name: &Name, slices: &[Arc<Slice>]) -> Option<ServiceCondition> {
-    let warnings = slices.iter().filter_map(|slice| match &slice.lacks {
+    let errors = slices.iter().filter_map(|slice| match &slice.lacks {
         Some(Omission::Sense(why)) => {
             let why = format!("EndpointSlice {} is ignored: {why}", slice.name);
             Some(ServiceCondition::new("EndpointSliceRefused", why))
@@ -542,9 +558,10 @@ fn dropped_slice_condition(name: &Name, slices: &[Arc<Slice>]) -> Option<Service
             );
             Some(ServiceCondition::new("TooMany", why))
         }
+        // `Unasked` means that only ports were dropped which the Service does not use.
         Some(Omission::Unasked(_)) | None => None,
     });
-    warnings.min()
+    errors.min()
 }
 
 #[cfg(test)]

@@ -71,21 +71,21 @@ pub(super) fn left_to_other_balancer(
 pub(super) fn wrong_class(
     name: &Name,
     service: &Service,
-    served: &Class,
+    own_class: &Class,
 ) -> Option<Arc<config::Service>> {
     let class = service.class.as_deref()?;
-    if served.serves(Some(class)) {
+    if own_class.serves(Some(class)) {
         return None;
     }
 
     let is_similar = class.to_lowercase().replace('-', "").contains("kubevip")
-        || nearest(class, &[&served.name]).is_some();
+        || nearest(class, &[&own_class.name]).is_some();
     let is_served_by_other = !service.ingress.is_empty();
     if !is_similar || is_served_by_other || service.annotations.is_on("ignore") {
         return None;
     }
 
-    let remedy = match served.name.as_str() {
+    let remedy = match own_class.name.as_str() {
         "" => "without a class".to_owned(),
         name => format!("with the class {name}"),
     };
@@ -96,6 +96,7 @@ pub(super) fn wrong_class(
     );
 
     let mut unserved = super::without_addresses(name, service);
+    // This is the entry's only condition. `waits` keeps it from being logged as a warning.
     unserved.troubles = vec![ServiceCondition { reason: "ClassNotServed", text, waits: true }];
     Some(Arc::new(unserved))
 }

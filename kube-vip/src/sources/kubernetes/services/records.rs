@@ -66,6 +66,9 @@ impl Builder<'_, '_> {
     /// Returns a warning if the Service has `externalTrafficPolicy: Local`, only certain nodes may announce its route,
     /// and none of those runs one of its Pods. Whenever that check applies, sets `depends_on_pods` so that the result
     /// is not cached.
+    ///
+    /// `exposures` says how each of the Service's addresses is announced. Only the first one that needs a local Pod is
+    /// checked.
     pub(super) fn check_local_pod(
         &mut self,
         service: &Service,
@@ -75,6 +78,7 @@ impl Builder<'_, '_> {
         let (_, exposure) =
             exposures.iter().find(|(_, exposure)| exposure.needs_local_pod(service))?;
         self.depends_on_pods = true;
+        // Only pools restrict which nodes announce a route.
         self.pools?.local_pod_warning(exposure, slices)
     }
 
@@ -106,7 +110,7 @@ impl Builder<'_, '_> {
             };
 
             // A shared address stays under the Lease of its first Service. The other Services' Leases are listed too,
-            // because Go kube-vip answers for the address under any of them.
+            // because Go kube-vip answers for the address under any of them. `of_service` excludes control-plane VIPs.
             if let Owner::Lease { name: first_lease, tied: other_leases } = &mut vip.owner
                 && *first_lease != service_lease
                 && vip.of_service
@@ -115,9 +119,11 @@ impl Builder<'_, '_> {
             }
 
             // A guard drops traffic to all but the Services' ports, which must not happen on a control-plane VIP.
-            if needs_guard && !self.config.vips.contains(&address) {
+            let is_control_plane_vip = self.config.vips.contains(&address);
+            if needs_guard && !is_control_plane_vip {
                 vip.guarded = true;
             }
+            // `flushed` is the setting to delete the VIP's conntrack entries at each takeover.
             vip.flushed |= service.annotations.is_on("flush-conntrack");
 
             let shared_vip = self.intern(vip);
@@ -147,6 +153,7 @@ impl Builder<'_, '_> {
         };
 
         let Exposure { announce, is_elected, lease, interface, rule, reach, .. } = exposure;
+        // `reach` has the further interfaces that answer for the address, and the aggregate routes that contain it.
         if reach != Reach::default() {
             self.reaches.insert(address, Arc::new(reach));
         }
@@ -160,8 +167,15 @@ impl Builder<'_, '_> {
             Owner::Everyone
         };
         // A VIP that is announced by ARP is assigned to its interface, and a routed one to the configured device.
-        let holding = if announce == Announce::Link { Holding::Interface } else { self.holding };
-        Vip { interface, announce, attributes, holding, of_service: true, ..Vip::new(owner) }
+        let device = if announce == Announce::Link { Holding::Interface } else { self.holding };
+        Vip {
+            interface,
+            announce,
+            attributes,
+            holding: device,
+            of_service: true,
+            ..Vip::new(owner)
+        }
     }
 }
 

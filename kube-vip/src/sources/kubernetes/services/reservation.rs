@@ -42,18 +42,18 @@ impl<'a> Builder<'a, '_> {
         self.port_owners.len() - self.ports_left_to_proxy
     }
 
-    /// Reserves those ports of a Service that no other Service has taken, lists them in `evaluated`, and returns their
-    /// load balancers. One that equals an entry of `old_balancers` reuses its `Arc`.
+    /// Reserves those ports of a Service that no other Service has taken, lists them in the Service's `entry`, and
+    /// returns their load balancers. An unchanged load balancer keeps its `Arc` from `old_balancers`.
     ///
-    /// If they do not fit into the eBPF maps, the Service is left to the service proxy where that is possible, and
+    /// If the ports do not fit into the eBPF maps, the Service is left to the service proxy where that is possible, and
     /// otherwise this fails.
     pub(super) fn reserve_ports(
         &mut self,
-        evaluated: &mut config::Service,
+        entry: &mut config::Service,
         request: &Request<'a, '_>,
         old_balancers: &[Arc<LoadBalancer>],
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
-        let conditions = &mut evaluated.troubles;
+        let conditions = &mut entry.troubles;
         let free_ports = self.find_free_ports(request, conditions)?;
 
         let result = self.build_balancers(request, &free_ports, old_balancers, conditions);
@@ -69,9 +69,9 @@ impl<'a> Builder<'a, '_> {
             Err(limit_error) => return Err(limit_error),
         };
 
-        evaluated.ports.reserve_exact(free_ports.len());
+        entry.ports.reserve_exact(free_ports.len());
         for FreePort { port, protocol, vips } in free_ports {
-            evaluated.ports.push(IngressPort { port: port.port, protocol: port.protocol });
+            entry.ports.push(IngressPort { port: port.port, protocol: port.protocol });
             for vip in vips {
                 self.port_owners.insert((vip, port.port, protocol), request.name);
             }
@@ -106,29 +106,29 @@ impl<'a> Builder<'a, '_> {
         Ok(free_ports)
     }
 
-    /// Builds a load balancer for each of a Service's `free_ports`, and reserves room for them in the eBPF maps. One
-    /// that equals an entry of `old_balancers` reuses its `Arc`.
+    /// Builds a load balancer for each port that a Service has been granted, and reserves room for them in the eBPF
+    /// maps. An unchanged load balancer keeps its `Arc` from `old_balancers`.
     ///
     /// Warnings are added to `conditions`. The error names the capacity limit that is exceeded.
     fn build_balancers(
         &mut self,
         request: &Request<'_, '_>,
-        free_ports: &[FreePort<'_>],
+        granted_ports: &[FreePort<'_>],
         old_balancers: &[Arc<LoadBalancer>],
         conditions: &mut Vec<ServiceCondition>,
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
         let Request { name, service, slices, .. } = *request;
-        let frontends = frontend_count(free_ports);
+        let frontends = frontend_count(granted_ports);
         let sources = allowed_sources(service, conditions);
         let source_range_entries = sources.as_ref().map_or(0, Vec::len) * frontends;
         self.check_room(frontends, source_range_entries)?;
 
         let table_size = self.choose_table_size(service, frontends, conditions);
-        let is_bypassed = self.check_if_proxy_balances(service, slices, conditions);
+        let is_left_to_proxy = self.check_if_proxy_balances(service, slices, conditions);
 
         let max_backends = capacity::for_pods(&self.config.limits);
-        let mut balancers = Vec::with_capacity(free_ports.len());
-        for &FreePort { port, protocol, ref vips } in free_ports {
+        let mut balancers = Vec::with_capacity(granted_ports.len());
+        for &FreePort { port, protocol, ref vips } in granted_ports {
             let mut balancer = ports::balancer(
                 (name, service),
                 (port, protocol),
@@ -137,7 +137,7 @@ impl<'a> Builder<'a, '_> {
                 sources.clone(),
             );
             balancer.table_size = table_size;
-            if is_bypassed {
+            if is_left_to_proxy {
                 balancer.forwarding = Forwarding::Bypass;
             }
             // A draining Service has no serving endpoint, and keeps its ports only for its open connections.
@@ -147,7 +147,8 @@ impl<'a> Builder<'a, '_> {
 
             conditions.extend(ports::unsupported(&balancer));
             if !self.backends.reserve(&balancer, &self.ports, max_backends) {
-                return Err(self.mark_full(max_backends, "backends", CAPACITY_HINT));
+                let limit_error = self.mark_full(max_backends, "backends", CAPACITY_HINT);
+                return Err(limit_error);
             }
 
             let old =
@@ -160,7 +161,9 @@ impl<'a> Builder<'a, '_> {
     }
 
     /// Returns whether kube-vip only announces the Service's addresses, and leaves the balancing to the service proxy.
-    /// Unusable endpoints or a feature of the proxy add a reason to `conditions`; `announce-only` alone adds none.
+    ///
+    /// That is so if kube-vip cannot use its endpoints, or if it needs a feature that only the proxy has. Either reason
+    /// is added to `conditions`. It is also so with `announce-only`, which adds no condition.
     fn check_if_proxy_balances(
         &self,
         service: &Service,
@@ -239,7 +242,9 @@ impl<'a> Builder<'a, '_> {
 
             let mut balancer =
                 ports::balancer((name, service), port, vec![*vip], slices, source_ranges);
+            // No Maglev table is built, so ignore a larger size that the Service may ask for.
             balancer.table_size = TABLE_SIZE;
+            // A draining Service takes no new clients. `Refuse` makes the port count as having no backend.
             if self.draining.contains(name) {
                 balancer.all_down = AllDown::Refuse;
             }

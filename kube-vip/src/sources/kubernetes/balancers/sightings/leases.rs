@@ -67,7 +67,7 @@ impl SurveyAnalysis<'_> {
     }
 
     /// If a Lease is named after another kube-vip installation, returns that installation and the `loadBalancerClass`
-    /// values to leave to it. There are none if it is younger than this installation.
+    /// values to leave to it. An installation that is younger than ours is left no classes.
     fn holder_of_installation_lease(
         &self,
         name: &LeaseName,
@@ -78,7 +78,8 @@ impl SurveyAnalysis<'_> {
             return None;
         }
 
-        // Of two installations, the older one takes the Services without a class.
+        // Where two installations overlap, the older one takes the Services. The other one also counts as older if ours
+        // has no Lease yet, or if its own Lease has no creation time (`None` sorts first).
         let is_other_older = match self.installation_created_at() {
             Some(own_creation) => lease.created.as_ref() < Some(own_creation),
             None => true,
@@ -130,8 +131,8 @@ impl SurveyAnalysis<'_> {
     /// Infers which `loadBalancerClass` values the holder of another kube-vip's Lease serves, from the Services whose
     /// `vipHost` annotation names the holder's node. Returns none if the Lease may be forged.
     fn classes_of_holder(&self, name: &LeaseName, lease: &Lease) -> BTreeSet<String> {
-        // A tenant could forge a Lease in its own namespace, so such a Lease counts only while this installation is
-        // new.
+        // Tenants cannot write to our namespace or to `kube-system`, but could forge a Lease in their own. Such a Lease
+        // counts only while this installation is new, so that it cannot take Services from an established one.
         let is_trusted = self.is_among_own_leases(name) || name.namespace == "kube-system";
         if !is_trusted && !self.is_new_installation() {
             return BTreeSet::new();
@@ -165,7 +166,7 @@ impl SurveyAnalysis<'_> {
     fn is_evidently_ours(&self, service: &Service, foreign_lease: &LeaseName) -> bool {
         let is_held_under_other_lease =
             self.registered_lease(service).is_some_and(|lease| lease != foreign_lease)
-                && self.is_held_by_us(service);
+                && self.has_address_we_hold(service);
         // Only an installation with a name can tell its own statuses from those of Go kube-vip.
         let has_our_status = self.identity.has_installation_name()
             && self.identity.foreign_status_writer(service).is_none();
@@ -182,7 +183,8 @@ impl SurveyAnalysis<'_> {
     /// Evidence that tenants can forge, such as a Lease in their namespace, is fully trusted only during that time.
     pub(super) fn is_new_installation(&self) -> bool {
         let allocator_lease = self.identity.installation.allocator_lease();
-        let registry_lease = self.identity.lease_of_store(REGISTRY);
+        // The registry is the Lease in which our agents list the addresses that they announce.
+        let registry_lease = self.identity.store_lease_name(REGISTRY);
 
         for (name, (lease, _)) in &self.survey.leases {
             // Go kube-vip, the older implementation, may use the same Lease for Services, in the legacy format.
@@ -193,9 +195,10 @@ impl SurveyAnalysis<'_> {
             };
 
             // Leases that an earlier installation has abandoned do not count.
-            let is_active_election = is_own_election && lease.snapshot.age < SETTLING_TIME;
+            let since_last_renewal = lease.snapshot.age;
+            let is_active_election = is_own_election && since_last_renewal < SETTLING_TIME;
             let is_active_address_registry =
-                *name == registry_lease && !self.survey.held_addresses.is_empty();
+                *name == registry_lease && !self.survey.addresses_we_hold.is_empty();
 
             let is_in_use = is_active_election || is_active_address_registry;
             if is_in_use && lease.has_existed_for(SETTLING_TIME) {

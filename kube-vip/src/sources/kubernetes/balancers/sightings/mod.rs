@@ -28,7 +28,7 @@ pub(super) struct Cluster {
     pub(super) filtered: Services,
     pub(super) nodes: Nodes,
     /// The load balancers that have been seen running.
-    pub(super) known: BTreeSet<Balancer>,
+    pub(super) known_balancers: BTreeSet<Balancer>,
 }
 
 impl Cluster {
@@ -103,12 +103,13 @@ impl<'a> SurveyAnalysis<'a> {
             return;
         }
         let Some(go_kube_vip) = found.get_mut(&Balancer::KubeVip) else { return };
+        // If Go kube-vip holds the Lease that we would use for Services, it really does compete for our classes.
         if go_kube_vip.has_our_lease {
             return;
         }
 
         for service in self.cluster.services.values() {
-            if self.is_held_by_us(service) {
+            if self.has_address_we_hold(service) {
                 go_kube_vip.classes.remove(class_of(service));
             }
         }
@@ -117,11 +118,11 @@ impl<'a> SurveyAnalysis<'a> {
     /// Removes Go kube-vip, the older implementation, from `found` if these agents are replacing it in a rolling
     /// update.
     ///
-    /// Such an update stops Go kube-vip on a node before it starts this agent there. So if an update is possible, Go
-    /// kube-vip gets the state that it has on this node, and stays in `found` only if that is not `Stopped`.
+    /// Such an update stops Go kube-vip on a node before it starts this agent there. So only Go kube-vip's state on
+    /// this node matters, and overwrites its cluster-wide state in `found`. If it has stopped here, it is removed.
     fn remove_go_kube_vip_if_replaced(&self, found: &mut OtherBalancers) {
         if let Some(go_kube_vip) = found.get_mut(&Balancer::KubeVip)
-            && self.may_be_replacing_go_kube_vip(go_kube_vip)
+            && self.may_be_in_rolling_update(go_kube_vip)
         {
             go_kube_vip.state = self.state_of_go_kube_vip_on_this_node();
             if go_kube_vip.state == State::Stopped {
@@ -196,14 +197,16 @@ impl<'a> SurveyAnalysis<'a> {
 
     /// Whether this agent may be part of a rolling update that replaces Go kube-vip, the older implementation, within
     /// one DaemonSet or one set of static Pods. `go_kube_vip` is what is known about it.
-    fn may_be_replacing_go_kube_vip(&self, go_kube_vip: &Presence) -> bool {
-        let is_known_as_separate = self.cluster.known.contains(&Balancer::KubeVip);
-        if !self.identity.may_have_go_manifest() || is_known_as_separate {
+    fn may_be_in_rolling_update(&self, go_kube_vip: &Presence) -> bool {
+        // If Go kube-vip (`Balancer::KubeVip`) has been seen running beside these agents, they are not replacing it.
+        let is_known_as_separate = self.cluster.known_balancers.contains(&Balancer::KubeVip);
+        if !self.identity.may_replace_go_kube_vip() || is_known_as_separate {
             return false;
         }
 
-        // In a rolling update both versions have the same settings, so they serve the same classes or Services. A
-        // Service does not count if it is under the separate Lease that these agents use to run beside Go kube-vip.
+        // In a rolling update both versions have the same settings, so they serve the same classes or Services. The
+        // `vipHost` annotation shows that some kube-vip has announced a Service. That proves nothing under
+        // `separate_lease`, which only these agents use.
         let separate_lease = self.identity.installation.services_lease();
         let has_common_service = self.cluster.services.values().any(|service| {
             self.identity.selects(service)
@@ -219,7 +222,8 @@ impl<'a> SurveyAnalysis<'a> {
         self.add_lease_holders(&mut found);
         self.add_balancers_with_pods(&mut found);
 
-        // Go kube-vip, the older implementation, needs a Lease that it wrote last, even while nobody holds that Lease.
+        // If Go kube-vip, the older implementation, was the last to write our Lease for Services, that Lease counts as
+        // Go kube-vip's even while nobody holds it.
         if let Some(presence) = found.get_mut(&Balancer::KubeVip) {
             presence.has_our_lease |= self.is_our_lease_written_by_go_kube_vip();
         }
@@ -250,7 +254,7 @@ impl<'a> SurveyAnalysis<'a> {
         for pod in pods {
             // If we run from a manifest of Go kube-vip, the older implementation, our own Pods look like its Pods.
             let may_be_own =
-                pod.balancer == Balancer::KubeVip && self.identity.may_have_go_manifest();
+                pod.balancer == Balancer::KubeVip && self.identity.may_replace_go_kube_vip();
             // A Pod that only allocates addresses is no competitor unless we allocate too.
             let is_harmless_allocator = pod.only_allocates && !self.identity.allocates();
             if may_be_own || is_harmless_allocator {
@@ -263,8 +267,8 @@ impl<'a> SurveyAnalysis<'a> {
         }
     }
 
-    fn is_held_by_us(&self, service: &Service) -> bool {
-        in_status(service).any(|address| self.survey.held_addresses.contains(&address))
+    fn has_address_we_hold(&self, service: &Service) -> bool {
+        in_status(service).any(|address| self.survey.addresses_we_hold.contains(&address))
     }
 
     fn registered_lease(&self, service: &Service) -> Option<&LeaseName> {

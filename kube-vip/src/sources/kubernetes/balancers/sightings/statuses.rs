@@ -15,11 +15,12 @@ impl SurveyAnalysis<'_> {
     /// that this installation would serve if it were alone, but does not serve now.
     pub(super) fn services_by_foreign_writer(&self) -> BTreeMap<Balancer, Vec<(&Name, &Service)>> {
         let mut by_writer: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        // A Service is ours already if this agent was serving it, or if any of our agents holds one of its addresses.
         for (name, service) in self.cluster.services.iter() {
             if let Some(writer) = self.identity.foreign_status_writer(service)
                 && self.identity.selects(service)
                 && !self.cluster.is_served(name, service)
-                && !self.is_held_by_us(service)
+                && !self.has_address_we_hold(service)
             {
                 by_writer.entry(writer).or_default().push((name, &**service));
             }
@@ -51,7 +52,7 @@ impl SurveyAnalysis<'_> {
     ) -> Option<(State, String)> {
         // While these agents may be replacing Go kube-vip, the older implementation, a reply can come from one of its
         // remaining agents, and does not indicate a separate load balancer.
-        if balancer.is_kube_vip() && self.identity.may_have_go_manifest() {
+        if balancer.is_kube_vip() && self.identity.may_replace_go_kube_vip() {
             return None;
         }
 
@@ -61,14 +62,16 @@ impl SurveyAnalysis<'_> {
             return Some((State::Running, format!("it answers for {address}")));
         }
 
+        // After a takeover, statuses can still name the previous load balancer as their writer, so they prove nothing.
         if self.may_have_taken_over_from(balancer) {
             return None;
         }
 
+        // One Service serves as the example.
         let (name, service) = services.first()?;
         let has_only_dns_name = in_status(service).next().is_none();
-        // A status whose addresses all belong to nodes or to this installation is no sign of another load balancer,
-        // except for ServiceLB, which always publishes the nodes' addresses.
+        // A status is a sign of another load balancer if it has only a DNS name, or an address that belongs to neither
+        // a node nor this installation. ServiceLB is an exception, because it always publishes the nodes' addresses.
         let has_foreign_address =
             !addresses.is_empty() || has_only_dns_name || *balancer == Balancer::Servicelb;
         let state = match best_result {
@@ -98,17 +101,19 @@ impl SurveyAnalysis<'_> {
     fn may_have_taken_over_from(&self, balancer: &Balancer) -> bool {
         balancer.is_kube_vip()
             && self.installation_created_at().is_some()
-            && !self.cluster.known.contains(balancer)
+            && !self.cluster.known_balancers.contains(balancer)
     }
 
-    /// Whether a load balancer that has written statuses counts as running, although its addresses cannot be probed.
+    /// Whether a load balancer that has written statuses counts as a running competitor, although its addresses cannot
+    /// be probed. These agents then leave its Services alone.
     fn is_presumed_running(&self, balancer: &Balancer) -> bool {
         // Agents that are allowed to take Services over leave them to another load balancer only on real evidence.
         if self.identity.takeover != Takeover::Never {
             return false;
         }
 
-        // An installation without a name or address pools may rely on `balancer` to allocate its addresses.
+        // An installation with a name is meant to run beside other load balancers. One with neither a name nor address
+        // pools may instead rely on `balancer` to allocate its addresses, and must then serve those Services.
         let may_be_our_allocator =
             !self.identity.allocates() && !self.identity.has_installation_name();
         if may_be_our_allocator {

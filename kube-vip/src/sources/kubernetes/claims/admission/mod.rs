@@ -237,8 +237,8 @@ fn add_node<'a>(owners: &mut AddressOwners<'a>, name: &'a str, addresses: &[IpAd
     }
 }
 
-/// Updates `owners`, the addresses that no Service may request, from the Services' statuses. Adds the addresses that
-/// other load balancers have assigned, and removes those of our own Services.
+/// Updates `owners`, the addresses that no Service may request, from the existing Services. Adds the addresses of other
+/// load balancers' Services, and removes those of our own Services.
 fn apply_service_statuses<'a>(owners: &mut AddressOwners<'a>, sources: &AddressSources<'a>) {
     let mut own_addresses = Vec::new();
     for (name, service) in sources.services.iter() {
@@ -248,12 +248,14 @@ fn apply_service_statuses<'a>(owners: &mut AddressOwners<'a>, sources: &AddressS
         // If we serve only Services with our class, those without any belong to the cluster's default load balancer.
         let is_for_default_balancer = !has_our_class && service.class.is_none();
         if is_left_to_other_balancer(service) || is_for_default_balancer {
+            // Requested addresses count too, because Go kube-vip writes no status until a Service has endpoints.
             for address in claimed_addresses(service) {
                 owners.insert(address, AddressOwner::Foreign(name));
             }
         } else if has_our_class {
             own_addresses.extend(addresses);
         } else {
+            // The Service has another load balancer's class. Only its status counts.
             owners.extend(addresses.map(|address| (address, AddressOwner::Foreign(name))));
         }
     }

@@ -187,6 +187,8 @@ impl<'a> PortConflict<'a, '_> {
     ///
     /// Returns the Service's index, and when its reservation expires.
     fn reservation_holder(&self, now: Instant) -> Option<(usize, Instant)> {
+        // The contenders are sorted oldest first. The caller has checked that none with endpoints has the port in its
+        // status.
         for &index in &self.contenders {
             let reservation = self.reservation(index);
             let was_served =
@@ -212,32 +214,38 @@ impl<'a> PortConflict<'a, '_> {
             .filter(|reservation| reservation.uid == request.service.uid)
     }
 
-    /// Returns the Services that must give up the contested port in this step, each with the Service that it loses to.
-    /// `holder` is the index of the Service that serves the port or has reserved it.
+    /// Returns the Services that must give up the contested port, each with the Service that it loses to. `holder` is
+    /// the index of the Service that serves the port or has reserved it.
     ///
-    /// If several Services with endpoints keep the port, a later step gives it to the oldest of them.
+    /// Several Services with endpoints may keep the port. The oldest of them gets it when the load balancers are built.
     fn lost_ports(&self, holder: Option<usize>) -> Vec<LostPort<'a>> {
         let winner = self.winner(holder);
 
         let mut lost_ports = Vec::new();
         for &index in &self.contenders {
             if let Some(lost_to) = self.lost_to(index, winner, holder) {
-                let holder = self.requests[lost_to].name;
-                lost_ports.push(LostPort { index, port: self.port, vip: self.vip, holder });
+                let new_owner = self.requests[lost_to].name;
+                lost_ports.push(LostPort {
+                    index,
+                    port: self.port,
+                    vip: self.vip,
+                    holder: new_owner,
+                });
             }
         }
         lost_ports
     }
 
-    /// Returns the index of the Service to which the one at `index` loses the contested port in this step, if any.
-    /// `winner` is the Service that finally gets the port, and `holder` the one that serves it or has reserved it.
+    /// Returns the index of the Service to which the one at `index` loses the contested port, if any. `holder` is the
+    /// Service that serves the port now or has reserved it, and `winner` the one that will get it.
     fn lost_to(&self, index: usize, winner: usize, holder: Option<usize>) -> Option<usize> {
-        // Later steps resolve conflicts only among Services with endpoints. One without must lose the port here,
-        // because only one Service's status may list it.
+        // Conflicts are resolved again when the load balancers are built, but only among Services with endpoints. One
+        // without must lose the port here, because only one Service's status may list it.
         if self.requests[index].awaits_endpoints && index != winner {
             return Some(winner);
         }
 
+        // Any other Service loses here only if it may not displace the present holder.
         let holder = holder?;
         self.must_yield_to(index, holder).then_some(holder)
     }
