@@ -292,7 +292,7 @@ impl<S> Reflector<S> {
     }
 }
 
-/// Applies a watch event to `cache`, and returns whether that changed. The objects of a list are collected in
+/// Applies a watch event to `cache`, and returns whether the cache has changed. The objects of a list are collected in
 /// `partial_list`, which replaces the cache only once the list is complete.
 fn apply<K: Cached, S: Cache<K>>(
     cache: &mut Option<S>,
@@ -312,6 +312,8 @@ fn apply<K: Cached, S: Cache<K>>(
         }
         Event::InitDone => {
             let mut complete_list = partial_list.take().unwrap_or_default();
+            // Compact the list. `supersede` reuses the old cache's unchanged objects, and returns whether the two
+            // differ.
             complete_list.pack();
 
             let changed = match cache.take() {

@@ -150,9 +150,11 @@ impl<P: Protocol> Campaign<P> {
         deadline <= now || self.protocol.is_out()
     }
 
-    /// Shortens this host's lease to `restart_time`, so that it can keep the VIP while the agent restarts. Returns
-    /// whether the server has recorded the shorter lease. Does nothing without a `restart_time`, or unless the server
-    /// has confirmed this host as the owner.
+    /// Keeps this host's lease at shutdown instead of releasing it, so that the VIP stays here while the agent
+    /// restarts. The lease is shortened to `restart_time`, in case the agent does not come back.
+    ///
+    /// Returns whether the server has recorded the shorter lease. Does nothing without a `restart_time`, or unless the
+    /// server has confirmed this host as the owner.
     async fn keep_lease_for_restart(&mut self, restart_time: Option<Duration>) -> bool {
         let Some(restart_time) = restart_time else { return false };
         let now = self.fence.now();
@@ -164,7 +166,8 @@ impl<P: Protocol> Campaign<P> {
         // Shorten the kernel's deadline for answering for the VIP (the fence) first, because the
         // write below may take effect although its request fails.
         let seconds = restart_time.as_secs_f64().ceil() as u32;
-        let deadline = now + Timing::usable(Duration::from_secs(seconds.into()));
+        let minus_drift_margin = Timing::usable(Duration::from_secs(seconds.into()));
+        let deadline = now + minus_drift_margin;
         if self.fence.end_by(deadline).is_err() {
             return false;
         }
@@ -196,7 +199,8 @@ impl<P: Protocol> Campaign<P> {
     fn extend_fence(&mut self, term: Term) {
         self.term_end = term.until;
 
-        // `keep` is the variant of `offer` for a term that the server has not confirmed.
+        // Both calls set the kernel's deadline (the fence). They have the same effect by default, but `keep` also tells
+        // the implementation that the server has not confirmed the term.
         let is_confirmed = self.protocol.is_confirmed();
         let result = if is_confirmed { self.fence.offer(term) } else { self.fence.keep(term) };
         if let Err(error) = result {

@@ -70,6 +70,8 @@ impl<K: Ord + Clone> LastErrors<K> {
         let have_all_recovered = self.failing.is_empty();
         let is_new_error = error.is_some() && error != previous;
         if have_all_recovered || is_new_error {
+            // `logged` remembers the last reported error. It calls `failed` if this one differs, and `recovered` only
+            // if there has been one.
             self.logged.note(error, failed, recovered);
         }
     }

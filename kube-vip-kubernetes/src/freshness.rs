@@ -46,16 +46,17 @@ impl State {
         self.resource.is_none().then(|| error.clone())
     }
 
-    /// Why this watch's objects may be outdated, or `None` if they are current. Objects restored from saved state are
-    /// always stale, with `first_list_error` as the reason. Others are stale once the watch has failed for [`GRACE`].
+    /// Why this watch's objects may be outdated, or `None` if they still count as current. Objects restored from saved
+    /// state are always stale, with `first_list_error` as the reason. Others are stale once the watch has failed for
+    /// [`GRACE`].
     fn staleness(&self, first_list_error: Option<&str>) -> Option<Stale> {
-        if let Some((restored, _)) = self.restored {
+        if let Some((restored_at, _age_when_restored)) = self.restored {
             let error = first_list_error.unwrap_or("no list yet").to_owned();
-            return Some(Stale { duration: restored.elapsed(), error });
+            return Some(Stale { duration: restored_at.elapsed(), error });
         }
 
-        let (failed, error) = self.failure.as_ref()?;
-        let duration = failed.elapsed();
+        let (failing_since, error) = self.failure.as_ref()?;
+        let duration = failing_since.elapsed();
         (duration >= GRACE).then(|| Stale { duration, error: error.clone() })
     }
 }
@@ -65,8 +66,9 @@ impl Freshness {
     /// resource has several watches, the longest interruption is reported.
     pub fn resources(&self) -> BTreeMap<String, Option<Stale>> {
         let watches = self.watches();
-        // Objects restored from saved state are stale until their watch first lists them. A watch learns its resource
-        // name only from that list, so the error of any watch that has not listed yet serves as the reason.
+        // Objects restored from saved state have their own entry in `watches`, and are stale until the real watch lists
+        // them. That watch has no resource name before its first list, so the two cannot be matched. The error of any
+        // watch that has not listed yet serves as the reason.
         let first_list_error = watches.iter().find_map(|watch| lock(watch).first_list_error());
 
         let mut resources = BTreeMap::<_, Option<Stale>>::new();

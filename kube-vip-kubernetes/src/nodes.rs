@@ -87,10 +87,14 @@ pub fn follow(server: Access, which: NodeFilter) -> watch::Receiver<Option<Nodes
         NodeFilter::All => Config::default(),
         NodeFilter::ControlPlane => Config::default().labels(CONTROL_PLANE),
     };
+    // The cache is saved on disk under the first name, and is required to start without the API server. The second name
+    // is the resource that is then reported as stale.
     let spec = Spec::required("nodes").of("nodes");
-    let (reflector, receiver) = cache::Reflector::saved("nodes", &server, spec, Format::json());
+    let (reflector, receiver) =
+        cache::Reflector::saved(/* name in logs */ "nodes", &server, spec, Format::json());
 
-    // Several installations of kube-vip can share a cluster, each with its own annotation for peer discovery.
+    // Several installations of kube-vip can share a cluster, each with its own annotation for peer discovery. Move ours
+    // to the default key in each Node, so that later code sees only our peers.
     let installation_key = server.installation().peer_annotation();
     let events = cache::events(server, Api::<Object>::all, config).map_ok(move |event| {
         event.modify(|node| use_installation_annotation(node, &installation_key))
@@ -136,10 +140,10 @@ impl Cached for Node {
         object.name_any()
     }
 
-    /// Extracts the fields that load balancing needs from a Node. An excluded or cordoned node is
-    /// marked as `spared`: it should own Service addresses only as a last resort.
+    /// Extracts the fields that load balancing needs from a Node.
     fn read(object: &Object) -> Option<Self> {
-        // A namespace may intern only a limited number of strings. Exempt this name, which EndpointSlices refer to.
+        // Intern the Node's name in advance. EndpointSlices that refer to it then use up none of their namespace's
+        // quota of interned strings.
         Symbol::of_node(&object.name_any());
 
         let lacks_network = has_condition(object, WITHOUT_NETWORK);
@@ -162,6 +166,7 @@ impl Cached for Node {
         Some(Self {
             addresses: internal_addresses(object),
             ready: has_condition(object, "Ready"),
+            // A spared node owns Service addresses only as a last resort.
             spared: is_excluded || is_cordoned,
             created: object.metadata.creation_timestamp.clone(),
             control_plane: object.labels().contains_key(CONTROL_PLANE),

@@ -19,8 +19,11 @@ pub struct OwnNode {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Watches one Node. The outer option is `None` until the first list, the inner one if the Node does not exist.
+/// Watches one Node, and saves it on disk for restarts. The outer option is `None` until the first list, the inner one
+/// if the Node does not exist.
 pub fn follow(server: Access, name: &str) -> watch::Receiver<Option<Option<OwnNode>>> {
+    // It is saved as JSON under "own-node", and is required to start without the API server. The resource "nodes" is
+    // then reported as stale.
     let saved_as = (Spec::required("own-node").of("nodes"), Format::json());
     cache::follow_saved::<OwnNode, _>(
         server,

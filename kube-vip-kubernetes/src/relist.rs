@@ -112,13 +112,14 @@ where
     async fn restart(&mut self) -> Result<Events<T>, String> {
         // The backoff counts from the start of the last watch, which may have waited long for a silent server.
         let remaining_backoff = self.backoff.saturating_sub(self.started_at.elapsed());
-        // The backoff is zero before the first watch, which starts at once.
+        // Even so, wait at least `MIN_BACKOFF`. The exception is the first watch, whose backoff is zero.
         let shortest_wait = self.backoff.min(MIN_BACKOFF);
         sleep(remaining_backoff.max(shortest_wait)).await;
 
         self.started_at = Instant::now();
         self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
 
+        // `look` loads the current client configuration.
         let config = self.server.look().await.map_err(|error| error.to_string())?;
         let client = match self.connection {
             Connection::Shared => self.server.shared_client(config),
@@ -126,7 +127,9 @@ where
         };
         let client = client.map_err(|error| error::of_request(&error))?;
 
-        Ok(Box::pin((self.start_watch)(self.tracker.observe(client))))
+        // Wrap the client, so that its responses tell the tracker whether the watch is working.
+        let tracked_client = self.tracker.observe(client);
+        Ok(Box::pin((self.start_watch)(tracked_client)))
     }
 }
 

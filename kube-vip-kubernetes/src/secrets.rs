@@ -48,8 +48,8 @@ pub async fn text(
 #[derive(Clone, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Values(pub BTreeMap<String, Vec<u8>>);
 
-/// Watches one Secret. The outer option is `None` until the first list, the inner one if the Secret
-/// does not exist. Needs the RBAC verbs `list` and `watch` for it.
+/// Watches one Secret, and saves it on disk for restarts. The outer option is `None` until the first list, the inner
+/// one if the Secret does not exist. Needs the RBAC verbs `list` and `watch` for it.
 pub fn follow(
     server: Access,
     namespace: &str,
@@ -57,6 +57,8 @@ pub fn follow(
 ) -> watch::Receiver<Option<Option<Values>>> {
     let namespace = namespace.to_owned();
     let api = move |client| Api::namespaced(client, &namespace);
+    // It is saved as JSON under "secret", and is required to start without the API server. The resource "secrets" is
+    // then reported as stale.
     let saved_as = (Spec::required("secret").of("secrets"), Format::json());
     cache::follow_saved::<Values, _>(server, "a Secret", saved_as, api, cache::select_by_name(name))
 }

@@ -36,15 +36,17 @@ pub struct ServiceLabels {
 }
 
 impl ServiceLabels {
-    /// Spawns the task that labels the Node `node` with the Services that it serves. `services`
-    /// must have all Services of any class in `namespace`, or in the cluster, so that the labels of
-    /// deleted ones can be removed.
+    /// Spawns the task that labels the Node `node` with the Services that it serves.
+    ///
+    /// The task also removes the labels of deleted Services. To recognise those, it needs `services` to be complete:
+    /// all Services of any class in `namespace`, or in all namespaces if that is `None`.
     pub fn start(
         server: Access,
         node: &str,
         namespace: Option<String>,
         services: watch::Receiver<Option<Services>>,
     ) -> Self {
+        // Through this channel, the agent reports its Services and which of them this node serves.
         let (managed, updates) = watch::channel(None);
         let writer = Writer {
             server: LazyClient::new(server),
@@ -111,6 +113,7 @@ impl Writer {
     /// Gives this Node a label for each Service in `managed` that it serves, and removes its outdated ones. If it
     /// serves a Service exclusively, that label is also removed from other Nodes.
     async fn write(&mut self, managed: &Managed) -> kube::Result<()> {
+        // Note these Services before writing, so that their labels can be removed later even if this call fails midway.
         self.remember_services(managed);
 
         let api: Api<Node> = Api::all(self.server.client().await?);
@@ -128,10 +131,12 @@ impl Writer {
                 continue;
             }
 
-            // If `managed` has changed meanwhile, the other Node's labels may be correct by now.
+            // `managed` is the last value from `self.updates`. If there is a newer one, the other Node's labels may be
+            // correct by now.
             let is_managed_outdated = self.updates.has_changed().unwrap_or(true);
             if !is_managed_outdated {
                 let removals = superseded_labels(node.labels(), managed);
+                // With the version, this cannot remove a label that the other Node's agent has set since the list.
                 self.patch_labels(&api, &name, &removals, node.resource_version()).await?;
             }
         }
@@ -163,7 +168,8 @@ impl Writer {
         }
     }
 
-    /// Remembers the Services that may get a label, and warns once about each whose name is too long.
+    /// Adds the Services that this node serves to `self.written`, which lists those that it has tried to label itself
+    /// with. Warns once about each whose name is too long for a label.
     fn remember_services(&mut self, managed: &Managed) {
         for (name, _) in served_services(managed) {
             let is_new = self.written.insert(name.clone());
@@ -221,14 +227,15 @@ fn served_services(managed: &Managed) -> impl Iterator<Item = (&Name, Provided)>
     managed.iter().filter_map(|(name, provided)| Some((name, (*provided)?)))
 }
 
-/// The changes that remove from another Node's `labels` those of the Services that this node now
-/// serves exclusively. A failed owner cannot remove them itself.
+/// Finds the outdated `labels` of another Node, and returns the changes that remove them. A label is outdated if this
+/// node serves its Service exclusively. The previous owner may have failed, and so cannot remove it itself.
 fn superseded_labels(labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
     let mut removals = Changes::new();
     for (key, value) in labels {
         let Some(name) = service_of_label(key) else { continue };
-        let Some(Some(provided)) = managed.get(&name) else { continue };
-        if provided.exclusive && label::value(provided.address) == *value {
+        // `managed` has all of this agent's Services, with `None` for those that this node does not serve.
+        let Some(Some(served)) = managed.get(&name) else { continue };
+        if served.exclusive && label::value(served.address) == *value {
             removals.insert(key.clone(), None);
         }
     }

@@ -48,7 +48,8 @@ impl Store {
         let namespace = self.name.namespace.clone();
         let api = move |client| Api::namespaced(client, &namespace);
 
-        // The annotations are also saved under this name, so that they can be restored after a restart.
+        // The annotations are also saved on disk under this name. They are optional for a start without the API server.
+        // While the saved ones are in use, the resource "leases" is reported as stale.
         let saved_name = self.name.name.trim_start_matches("kube-vip-");
         let spec = Spec::optional(saved_name).of("leases");
         cache::follow_saved::<Entries, _>(
@@ -79,6 +80,7 @@ impl Store {
             Err(_) => format!("timeout after {TIMEOUT:?}"),
         };
 
+        // Drop the API client, so that the next request reconnects with reloaded credentials.
         self.server.renew();
         Err(format!("failed to update Lease {}: {error}", self.name))
     }

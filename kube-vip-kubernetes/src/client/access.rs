@@ -229,6 +229,7 @@ impl LazyClient {
             return Ok(client.clone());
         }
 
+        // `look` loads the current client configuration, without sending a request.
         let config =
             self.access.look().await.map_err(|error| kube::Error::Service(error.into()))?;
         let client = self.access.shared_client(config)?;

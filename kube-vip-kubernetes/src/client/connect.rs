@@ -83,6 +83,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
     config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
 
     let mut server = context.server;
+    // `AsTheySay` means that no address is configured, so the kubeconfig or the Pod's environment supplies it.
     let uses_address_from_credentials = server == Server::AsTheySay;
     if uses_address_from_credentials
         && let Some(local_server) = options.own_server()
@@ -91,6 +92,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
         server = local_server;
     }
 
+    // `Alias` is the name `kubernetes`, which the manifests map to this node in `hostAliases`.
     let is_local_server = matches!(server, Server::Alias { .. } | Server::Loopback { .. });
     if is_local_server {
         // Bypass any proxy from the environment.

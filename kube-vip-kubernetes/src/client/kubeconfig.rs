@@ -92,13 +92,16 @@ impl ClientOptions {
     /// API server.
     pub fn context(&self, sources: &CredentialSources) -> Result<KubeContext, NoCredentials> {
         let exists = |path: &Path| sources.files.iter().any(|file| file == path);
+        // `AsTheySay` stands for the address that the credentials name.
         let server = self.address.clone().map_or(Server::AsTheySay, Server::At);
 
         let admin = Path::new(ADMIN);
-        let home = sources.home.as_deref();
-        // A configured path that is one of the two default files keeps that file's place in the order.
-        let custom =
-            self.kubeconfig.as_deref().filter(|path| *path != admin && Some(*path) != home);
+        let user_kubeconfig = sources.home.as_deref();
+        // The configured path is tried first, unless it is just one of the two default files, which are tried below.
+        let custom = self
+            .kubeconfig
+            .as_deref()
+            .filter(|path| *path != admin && Some(*path) != user_kubeconfig);
 
         if let Some(path) = custom
             && exists(path)
@@ -108,7 +111,7 @@ impl ClientOptions {
         if exists(admin) {
             return Ok(KubeContext::from_file(admin, self.own_server().unwrap_or(server)));
         }
-        if let Some(path) = home
+        if let Some(path) = user_kubeconfig
             && exists(path)
         {
             return Ok(KubeContext::from_file(path, server));
@@ -117,7 +120,7 @@ impl ClientOptions {
             return Ok(KubeContext { credentials: Credentials::ServiceAccount, server });
         }
 
-        let files = [custom, Some(admin), home].into_iter().flatten();
+        let files = [custom, Some(admin), user_kubeconfig].into_iter().flatten();
         let mut tried: Vec<_> = files.map(|path| path.display().to_string()).collect();
         tried.push("a service account".to_owned());
         Err(NoCredentials(tried))

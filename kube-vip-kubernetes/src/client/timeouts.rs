@@ -36,7 +36,7 @@ pub(super) async fn with_timeout<F: Future>(
 }
 
 /// Fails a body that delivers nothing for `limit`.
-pub(super) fn limit_idle(body: Box<DynBody>, limit: Duration) -> Box<DynBody> {
+pub(super) fn fail_when_idle(body: Box<DynBody>, limit: Duration) -> Box<DynBody> {
     let frames = try_unfold(body, move |mut body| async move {
         let frame = with_timeout(limit, "reading the response", body.frame()).await?.transpose()?;
         Ok::<_, BoxError>(frame.map(|frame| (frame, body)))
@@ -45,7 +45,7 @@ pub(super) fn limit_idle(body: Box<DynBody>, limit: Duration) -> Box<DynBody> {
 }
 
 /// Ends a watch that delivers nothing for [`HTTP1_WATCH`]. The watcher resumes it on another connection.
-pub(super) fn end_when_idle(body: Box<DynBody>) -> Box<DynBody> {
+pub(super) fn end_watch_when_idle(body: Box<DynBody>) -> Box<DynBody> {
     let frames = unfold(body, |mut body| async move {
         let frame = timeout(HTTP1_WATCH, body.frame()).await.ok()??;
         Some((frame, body))

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tower::util::BoxService;
 use tower::{BoxError, ServiceBuilder, ServiceExt as _, service_fn};
 
-use super::timeouts::{self, end_when_idle, limit_idle, shorten_watch, with_timeout};
+use super::timeouts::{self, end_watch_when_idle, fail_when_idle, shorten_watch, with_timeout};
 use super::{Response, http2, is_watch};
 
 /// A request that is cancelled sooner says nothing about its connection.
@@ -178,7 +178,8 @@ impl Transport {
         let is_watch = is_watch(request.uri());
         let response = self.authenticated(connection.clone()).oneshot(request);
         let response = with_timeout(timeouts::REQUEST, "request", response).await??;
-        Ok(response.map(|body| if is_watch { body } else { limit_idle(body, timeouts::REQUEST) }))
+        Ok(response
+            .map(|body| if is_watch { body } else { fail_when_idle(body, timeouts::REQUEST) }))
     }
 
     /// Wraps `connection` in the layers that add the server's URL, the credentials and extra
@@ -196,12 +197,12 @@ impl Transport {
 /// Sends a request over HTTP/1. That protocol has no pings, so timeouts on the response and its body detect a silent
 /// server. A watch of Leases ends once it is idle; the server is asked to end any other watch after a few seconds.
 async fn send_http1(client: &Client, mut request: Request<Body>) -> Result<Response, BoxError> {
-    // Lease renewals already show that the server is alive, so a watch of Leases is not shortened. Restarting it on a
-    // slow server would hide those renewals from the election.
+    // A watch of Leases is not shortened, because on a slow server each restart would delay the renewals that the
+    // election must see. Those renewals also show that the server is alive.
     if is_watch(request.uri()) && request.uri().path().ends_with("/leases") {
         let response =
             with_timeout(timeouts::HTTP1_WATCH_IDLE, "request", client.send(request)).await??;
-        return Ok(response.map(|body| end_when_idle(boxed(body))));
+        return Ok(response.map(|body| end_watch_when_idle(boxed(body))));
     }
 
     let limit = if is_watch(request.uri()) {
@@ -211,7 +212,7 @@ async fn send_http1(client: &Client, mut request: Request<Body>) -> Result<Respo
         timeouts::HTTP1_REQUEST
     };
     let response = with_timeout(limit, "request", client.send(request)).await??;
-    Ok(response.map(|body| limit_idle(boxed(body), limit)))
+    Ok(response.map(|body| fail_when_idle(boxed(body), limit)))
 }
 
 fn boxed(body: Body) -> Box<DynBody> {

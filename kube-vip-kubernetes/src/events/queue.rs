@@ -88,7 +88,9 @@ impl Queue {
     /// Takes the next event, round-robin across namespaces. If there is none, tells the writer to exit if the queue is
     /// closed, and otherwise to wait, at most until the first rate-limited event is due.
     pub(super) fn next(&mut self, now: Instant) -> Next {
+        // Move the rate-limited events that are due into `waiting`, which has a queue for each namespace.
         self.release_rate_limited(now);
+        // If all queues are empty there is no next namespace, and the lookup of "" finds no event.
         self.last_namespace = self.next_namespace().unwrap_or_default();
 
         let event = self.waiting.get_mut(&self.last_namespace).and_then(VecDeque::pop_front);

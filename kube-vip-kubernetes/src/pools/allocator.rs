@@ -94,6 +94,7 @@ impl Obstacles {
     pub fn of(&self, service: &Name) -> Option<String> {
         let policy = self.pools.policy.borrow();
         let policy = policy.as_ref()?;
+        // The message ends with where the pools are read from, so that the user knows what to edit.
         let sources = &self.pools.sources;
 
         if let Some(problem) = self.problems.borrow().get(service) {
@@ -147,12 +148,15 @@ impl Allocator {
         pools: PolicyWatch,
         scope: Option<Scope>,
     ) -> Self {
-        let (end, ended) = watch::channel(());
+        // Dropping the sender stops the task.
+        let (shutdown_sender, shutdown_receiver) = watch::channel(());
         let (problem_sender, problems) = watch::channel(Problems::new());
         let candidate =
             Candidate { client, settings, pools: pools.clone(), scope, problems: problem_sender };
-        let task = tokio::spawn(candidate.run(ended));
-        Self { end, task, obstacles: Obstacles { pools, problems } }
+        let task = tokio::spawn(candidate.run(shutdown_receiver));
+
+        // `obstacles` lets callers ask why a Service gets no address.
+        Self { end: shutdown_sender, task, obstacles: Obstacles { pools, problems } }
     }
 
     /// Why a Service that waits for an address gets none.
@@ -221,22 +225,23 @@ impl Candidate {
         let Self { client, settings, pools, problems, .. } = self;
         let server = &settings.election.server;
 
-        // The election records in the fence until when this host holds the Lease, and so may write.
+        // Join the election. The fence holds the time at which this host's lease ends, and with it the right to write.
         let fence = Arc::new(AllocatorFence::new(settings.clock));
         let elector_fence = Arc::clone(&fence);
         let elector = lease::stand(client.clone(), settings.election.clone(), elector_fence);
         let events = Events::start(server.clone(), &settings.node);
 
-        let mut standings = elector.standing();
+        let mut roles = elector.standing();
         loop {
-            let standing = standings.borrow_and_update().clone();
-            if let Standing::Owner { epoch } = standing {
+            let role = roles.borrow_and_update().clone();
+            if let Standing::Owner { epoch } = role {
                 let leader = Leader::new(epoch, &fence, &events, self);
                 let services = leader.services.clone();
                 // Only `leader.run` returns, when the Lease is lost or at shutdown. That cancels the other two.
                 tokio::select! {
                     () = pool_status::publish(server, pools.clone(), services) => {}
-                    () = leader.run(standings.clone(), ended.clone()) => {}
+                    () = leader.run(roles.clone(), ended.clone()) => {}
+                    // This stores the pools' last valid definitions.
                     () = record::publish(server, &settings.node, pools.clone()) => {}
                 }
                 problems.send_replace(Problems::new());
@@ -244,7 +249,7 @@ impl Candidate {
 
             tokio::select! {
                 _ = ended.changed() => break,
-                Ok(()) = standings.changed() => {}
+                Ok(()) = roles.changed() => {}
             }
         }
         elector.stop().await;
@@ -403,17 +408,20 @@ impl<'a> Leader<'a> {
         let settings = self.settings;
         let node_addresses = nodes.values().flat_map(|node| &node.addresses).copied();
         let reserved = node_addresses.chain((settings.reserved)());
+        // There is a `scope` if the cluster may have other load balancers. It says which Services are ours.
         let served_uids = self.scope.as_mut().map(|scope| served_uids(scope, services));
         let is_ours = |service: &Service| settings.is_ours(service, served_uids.as_ref());
 
         let Allocation { mut updates, problems } =
             allocate(expected_services, policy, is_ours, reserved);
 
-        // Go kube-vip's cloud provider may be running too, unless this allocator holds that provider's Lease.
+        // `allocate` may also return updates for Services that are not ours, such as to their finalizers. Leave those
+        // to Go kube-vip's cloud provider, which may be running too unless this allocator holds its Lease.
         if settings.election.lease.name != CLOUD_PROVIDER_LEASE {
             retain_own_updates(&mut updates, services, is_ours);
         }
 
+        // `errors` are failed writes. Forget those of Services that need no write any more.
         self.errors
             .retain(|name| updates.contains_key(name) || self.unconfirmed.contains_key(name));
         let updates = due_updates(&self.unconfirmed, updates, services);

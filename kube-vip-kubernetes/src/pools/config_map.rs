@@ -47,11 +47,12 @@ impl Pools {
     /// The pool of a namespace, with its key. As in Go kube-vip, `cidr-global` takes precedence over
     /// `range-NAMESPACE`.
     pub(super) fn pool_for(&self, namespace: &str) -> Result<(&str, &Pool), Problem> {
+        // The order is `cidr-NAMESPACE`, `cidr-global`, `range-NAMESPACE`, `range-global`.
         let mut candidates = ["cidr", "range"].into_iter().flat_map(|kind| keys(kind, namespace));
         match candidates.find_map(|key| self.pools.get_key_value(&key)) {
             Some((key, Ok(pool))) => Ok((key, pool)),
-            Some((key, Err(what))) => {
-                Err(Problem::Unreadable { key: key.clone(), what: what.clone() })
+            Some((key, Err(error))) => {
+                Err(Problem::Unreadable { key: key.clone(), what: error.clone() })
             }
             None => Err(Problem::Missing(namespace.to_owned())),
         }

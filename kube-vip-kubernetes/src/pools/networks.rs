@@ -120,8 +120,8 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
 /// Publishes the cluster IPs of all Services in `sender`, from when Services can be listed until all receivers are
 /// dropped.
 async fn forward_cluster_ips(server: Access, sender: &Part<ServiceNetworks>) {
-    // Until then, publish an empty value unless one was restored from saved state. That one is kept, because an API
-    // server that has just started denies everything.
+    // Make sure that there is a value while the Services cannot be listed: the one from saved state, or else an empty
+    // one. The saved one must stay, because a starting API server denies all requests for a while.
     sender.set(sender.get().unwrap_or_default());
 
     let probe = wait_until_listable::<ClusterIps>(&server, Api::all, OnRefusal::Retry);

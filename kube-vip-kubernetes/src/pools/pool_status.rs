@@ -110,7 +110,7 @@ async fn write(server: &Access, namespace: &str, name: &str, status: &Value) -> 
 
     let patch = Patch::Merge(json!({ "status": status }));
     match api.patch_status(name, &PatchParams::default(), &patch).await {
-        // The pool is gone, and only its last version still applies.
+        // kube-vip may still use a pool whose object was deleted. There is then no status to write.
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         result => result.map(drop),
     }

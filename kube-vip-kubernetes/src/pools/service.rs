@@ -113,14 +113,17 @@ pub(super) struct AddressFields {
 }
 
 impl AddressFields {
+    /// Reads the fields of a Service that the allocator uses for its addresses.
     fn read(object: &Object) -> Self {
         Self {
             metallb_request: metallb_annotation(object, "loadBalancerIPs"),
+            // This field only carries a status that is to be written.
             status: None,
             addresses: annotation(object, ADDRESSES),
             load_balancer_ip: non_blank(object.spec.load_balancer_ip.as_ref()),
             from_pool: annotation(object, FROM_POOL),
             interface: annotation(object, INTERFACE),
+            // The `implementation` label marks the Services whose address kube-vip manages.
             label: object.labels().get(LABEL).cloned(),
             finalizers: object.finalizers().to_vec(),
         }
@@ -151,9 +154,11 @@ impl AddressFields {
         is_from_allocator.then_some(addresses)
     }
 
-    /// If a user has changed the requested address since the allocation, returns a copy that has
-    /// the request as its allocated address. Also removes a `loadBalancerIP` that merely repeats
-    /// MetalLB's annotation. `None` if nothing changes.
+    /// Handles a user's change of the requested address since the allocation, by returning a copy in which the new
+    /// request replaces the allocated address. Also removes a `loadBalancerIP` that merely repeats MetalLB's
+    /// annotation. Returns `None` if nothing changes.
+    ///
+    /// In the copy, `from_pool` repeats `addresses`, which marks them as written by the allocator.
     pub(super) fn with_changed_request(&self) -> Option<Self> {
         let allocated = self.allocated_addresses()?;
         let requested = self.request()?.as_str();
@@ -172,7 +177,6 @@ impl AddressFields {
             return None;
         }
 
-        // `from_pool` repeats `addresses` to mark them as written by the allocator.
         Some(Self {
             addresses: Some(requested.to_owned()),
             from_pool: Some(requested.to_owned()),
@@ -209,13 +213,14 @@ impl AddressFields {
         adopted
     }
 
-    /// Returns a copy with the allocated `addresses` in both annotations, the first of them as
-    /// `loadBalancerIP`, and kube-vip's label. `interface` applies only if none is set.
+    /// Returns a copy with the allocated `addresses` in the annotation `kube-vip.io/loadbalancerIPs`, the first of them
+    /// as `loadBalancerIP`, and kube-vip's label. `interface` applies only if none is set.
     pub(super) fn with_addresses(&self, addresses: &[IpAddr], interface: Option<&str>) -> Self {
         let texts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         Self {
             addresses: Some(texts.join(",")),
             load_balancer_ip: texts.first().cloned(),
+            // This annotation repeats the addresses, so that a user's later edit can be recognised.
             from_pool: Some(texts.join(",")),
             interface: self.interface.clone().or_else(|| interface.map(str::to_owned)),
             ..self.with_label()

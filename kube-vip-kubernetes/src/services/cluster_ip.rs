@@ -12,6 +12,7 @@ const PATH: &str = "/api/v1/namespaces/default/services/kubernetes";
 /// The cluster IP and port of the Service `default/kubernetes`. `None` if the API server is unreachable; `Some(None)`
 /// if the Service is missing or forbidden.
 pub async fn api_cluster_ip(server: &Access) -> Option<Option<SocketAddr>> {
+    // `look` loads the current client configuration.
     let config = server.look().await.ok()?;
     let client = server.client(config).ok()?;
     let request = Request::get(PATH).body(Vec::new()).ok()?;

@@ -90,8 +90,8 @@ impl Slice {
         self.ports.get(place)
     }
 
-    /// The serving backends for a Service port, with that port's target port; `None` if the slice
-    /// does not have the port.
+    /// Returns the slice's serving backends for a Service port, with that port's target port. The list is empty if no
+    /// endpoint serves. Returns `None` if the slice does not have the port.
     pub fn of(&self, port: &Port) -> Option<Arc<[Backend]>> {
         let target_port = self.find(port)?.port;
         if self.is_unready() {
@@ -115,8 +115,8 @@ impl Slice {
         Self { name: self.name.clone(), lacks: Some(lacks), ..Self::default() }
     }
 
-    /// Drops the slice's ports that match none of `service_ports` by name and protocol. Returns true if no port was
-    /// dropped.
+    /// Drops the slice's ports that match none of `service_ports` by name and protocol. Returns whether it has kept all
+    /// ports.
     pub(super) fn retain_ports(&mut self, service_ports: &[Port]) -> bool {
         let used_keys: HashSet<_> = service_ports.iter().map(key).collect();
         if self.ports.iter().all(|port| used_keys.contains(&key(port))) {
@@ -126,9 +126,10 @@ impl Slice {
         self.ports.retain(|port| used_keys.contains(&key(port)));
         self.ports.shrink_to_fit();
 
-        // The backends are stored with the slice's first port, which may be another one now.
+        // Each stored backend has the number of the slice's first port. That port may have been dropped, so renumber
+        // them.
         self.backends = match self.ports.first() {
-            // Unready backends are marked by port 0, and keep that.
+            // Port 0 marks backends that do not serve, and must stay.
             Some(_) if self.is_unready() => Arc::clone(&self.backends),
             Some(first) => with_port(first.port, &self.backends),
             // Keep one backend, so that `lacks_service_ports` can tell that the slice has endpoints.
@@ -190,9 +191,10 @@ fn read_backends(object: &EndpointSlice, port: u16) -> Result<Arc<[Backend]>, St
     Ok(backends.into())
 }
 
-/// Converts an endpoint into a backend; `None` if it has no address. A ready endpoint gets weight 1, one that is
-/// terminating but still serving weight 0, and any other also port 0. Only the first address is used
-/// (k8s.io/api/discovery/v1, `Endpoint.Addresses`).
+/// Converts an endpoint into a backend; `None` if it has no address.
+///
+/// A ready endpoint gets weight 1, and all others get weight 0. One that is neither ready nor draining also gets port
+/// 0, which marks it as not serving. Only the first address is used (k8s.io/api/discovery/v1, `Endpoint.Addresses`).
 fn read_backend(
     endpoint: &objects::Endpoint,
     port: u16,
@@ -208,7 +210,8 @@ fn read_backend(
     let is_draining = !is_ready && serving == Some(true) && terminating == Some(true);
     let port = if is_ready || is_draining { port } else { 0 };
 
-    // A namespace may intern only a limited number of strings. Beyond that, an unknown Node name counts as no Node.
+    // `heard` interns the name, unless it is new and the namespace has used up its quota of interned strings. The
+    // endpoint then counts as being on no Node.
     let node = endpoint.node_name.as_deref().and_then(|name| Symbol::heard(name, namespace));
     Ok(Some(Backend { address, port, weight: u16::from(is_ready), node }))
 }

@@ -57,7 +57,7 @@ pub async fn request(
         }
     }
 
-    // Write through the status subresource, whose updates store annotations too.
+    // Write through the status subresource, which agents are already allowed to update. That stores annotations too.
     service.annotations_mut().insert(ANNOTATION.to_owned(), "true".to_owned());
     api.replace_status(&name.name, &PostParams::default(), &service).await?;
     Ok(true)

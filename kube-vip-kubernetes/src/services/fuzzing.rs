@@ -28,12 +28,13 @@ struct Kind {
 }
 
 impl Cluster {
-    /// Applies a Node, Service or EndpointSlice in JSON to its cache, as a watch would, and returns
-    /// whether that changed. Objects that the API server would reject are ignored.
+    /// Applies a Node, Service or EndpointSlice in JSON to its cache, as a watch would, and returns whether the cache
+    /// has changed. Objects that the API server would reject are ignored.
     pub fn hear(&mut self, object: &[u8]) -> bool {
         match from_slice(object).map(|Kind { kind }| kind).as_deref() {
             Ok("Node") => set::<Node, _>(&mut self.nodes, read(object)),
             Ok("Service") => {
+                // `Service::read` returns `None` for other types than LoadBalancer, which need no validation here.
                 let service = read(object).filter(|object| {
                     Service::read(object).is_none_or(|service| is_valid(&service))
                 });
@@ -41,6 +42,8 @@ impl Cluster {
             }
             Ok("EndpointSlice") => {
                 let mut slice: Option<EndpointSlice> = read(object);
+                // Attach the slice's Service, as the real watch does. The cache keeps only the ports that the Service
+                // uses.
                 if let Some(slice) = &mut slice
                     && let Some(name) = slices::service(slice)
                 {

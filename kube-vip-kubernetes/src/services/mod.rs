@@ -61,9 +61,11 @@ pub fn follow_with(
     namespace: Option<&str>,
     reads_spec: bool,
 ) -> watch::Receiver<Option<Services>> {
-    let spec = Spec::required("services").of("services");
+    // The cache is saved on disk under the first name, and is required to start without the API server. The second name
+    // is the resource that is then reported as stale.
+    let saved_as = Spec::required("services").of("services");
     let (reflector, receiver) =
-        cache::Reflector::saved("Services", &server, spec, format::SERVICES);
+        cache::Reflector::saved("Services", &server, saved_as, format::SERVICES);
 
     let events = cache::events(server, api(namespace), Config::default());
     let events = events.map_ok(move |event: Event<objects::Service>| {

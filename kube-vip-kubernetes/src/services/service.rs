@@ -41,7 +41,8 @@ fn read_ingress(entry: &LoadBalancerIngress) -> Option<Ingress> {
 /// Converts a port; `None` if its number is missing or out of range. The protocol defaults to TCP.
 pub(super) fn read_port(port: &objects::Port) -> Option<Port> {
     let number = u16::try_from(port.port?).ok().filter(|number| *number > 0)?;
-    // The API server does not validate the protocol in a status. `heard` limits how many such strings are interned.
+    // The API server does not validate the protocol in a status, and interned strings are never freed. So `heard`
+    // interns it only within a quota, here the one shared by all namespaces. Beyond that, the protocol is empty.
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     Some(Port {
         name: port.name.as_deref().unwrap_or_default().into(),
@@ -79,10 +80,12 @@ impl Cached for Service {
             uid: object.uid().unwrap_or_default().into(),
             created: object.metadata.creation_timestamp.clone(),
             annotations: annotations(object).chain(manager).chain(feature).collect(),
+            // The names of kube-vip annotations that are not recognised.
             unknown: unknown_annotations(object).take(MAX_UNKNOWN).map(Into::into).collect(),
             class: spec.load_balancer_class.clone(),
             address: spec.load_balancer_ip.clone().filter(|text| !text.is_empty()),
             ingress: collect_exact(status.load_balancer.ingress.iter().filter_map(read_ingress)),
+            // `heard` interns the text within a quota, here the one shared by all namespaces.
             policy: policy
                 .and_then(|policy| Symbol::heard(policy, /* namespace */ ""))
                 .unwrap_or_default(),

@@ -187,12 +187,13 @@ impl Slices {
         self.change_log.push_back(service);
     }
 
-    /// Reduces a slice to what should be cached: only the ports that its Service uses. Without a
-    /// LoadBalancer Service, or beyond the cache limits, only a placeholder with its name remains. The slice's field
-    /// `lacks` records why something was dropped.
+    /// Reduces a slice to what should be cached: only the ports that its Service uses. Without a LoadBalancer Service,
+    /// or beyond the cache limits, only a placeholder with its name remains. The slice's field `lacks` records why
+    /// something was dropped: no Service uses it (`Unasked`), or it does not fit (`Room`).
     fn trim(&self, service_name: &Name, service: Option<&Service>, mut slice: Slice) -> Slice {
         let Some(service) = service else { return slice.placeholder(Omission::Unasked(None)) };
 
+        // Before trimming, `lacks` is set only on a slice that is invalid.
         let is_valid = slice.lacks.is_none();
         if is_valid {
             let has_kept_all_ports = slice.retain_ports(&service.ports);
@@ -210,7 +211,7 @@ impl Slices {
     }
 
     /// Whether `slice` fits within the limits on endpoints and ports per namespace, and on slices per Service. Its own
-    /// earlier version does not count, nor do the placeholders of slices that have not fitted.
+    /// earlier version does not count.
     fn has_room_for(&self, service_name: &Name, slice: &Slice) -> bool {
         let mut other_entries = self.entry_count(&service_name.namespace);
         let mut other_slices = 0;
@@ -218,6 +219,7 @@ impl Slices {
             if existing.name == slice.name {
                 other_entries -= existing.size();
             } else if existing.lacks != Some(Omission::Room) {
+                // This skips the slices that did not fit earlier (`Room`), of which only the name is cached.
                 other_slices += 1;
             }
         }
@@ -264,12 +266,17 @@ impl Slices {
         incomplete
     }
 
-    /// Whether the Service's slices must be listed again, because ports were dropped from them that it may use by now.
-    /// With `retry_over_limit`, so must slices that exceeded a cache limit, if their namespace is less than half full.
+    /// Whether the Service's slices must be listed again. The cache drops the ports that a Service does not use, so
+    /// that is necessary once the Service's ports have changed.
+    ///
+    /// With `retry_over_limit`, it is also necessary for slices that did not fit into the cache, if their namespace is
+    /// less than half full.
     fn needs_relist(&self, name: &Name, service: &Service, retry_over_limit: bool) -> bool {
-        self.of(name).iter().any(|slice| match &slice.lacks {
+        let cached_slices = self.of(name);
+        cached_slices.iter().any(|slice| match &slice.lacks {
             // The slice was reduced to the Service ports with this hash, or has none if the Service was unknown.
             Some(Omission::Unasked(ports_hash)) => *ports_hash != Some(hash_ports(&service.ports)),
+            // The slice did not fit.
             Some(Omission::Room) => {
                 retry_over_limit && self.entry_count(&name.namespace) < MAX_NAMESPACE_ENTRIES / 2
             }
@@ -314,20 +321,21 @@ impl Cache<Labelled> for Slices {
 
     /// Inserts, replaces or removes a slice, after trimming it to what its Service uses. Returns
     /// whether the cache changed.
-    fn set(&mut self, Name { namespace, name }: Name, cached: Option<Labelled>) -> bool {
-        let Some(cached) = cached else { return self.remove(&namespace, &name) };
-        let service = Name { namespace, name: cached.service_name };
-        let slice = self.trim(&service, cached.service.as_deref(), cached.slice);
+    fn set(&mut self, Name { namespace, name }: Name, incoming: Option<Labelled>) -> bool {
+        let Some(incoming) = incoming else { return self.remove(&namespace, &name) };
+        let service_name = Name { namespace, name: incoming.service_name };
+        let slice = self.trim(&service_name, incoming.service.as_deref(), incoming.slice);
 
-        match self.of(&service).iter().find(|existing| existing.name == slice.name) {
+        // Look for an earlier version among the Service's cached slices.
+        match self.of(&service_name).iter().find(|existing| existing.name == slice.name) {
             Some(existing) if **existing == slice => return false,
             Some(_) => {}
             // The slice may have moved from another Service.
             None => {
-                self.remove(&service.namespace, &name);
+                self.remove(&service_name.namespace, &name);
             }
         }
-        self.add(service, slice);
+        self.add(service_name, slice);
         true
     }
 

@@ -213,7 +213,8 @@ impl<W: Wanted> Writer<W> {
             return None;
         }
 
-        // Forget the last comparison: it would keep the old version of each updated Service in memory.
+        // `compared` caches the last comparison of the desired with the actual statuses. Drop it, because during a
+        // backlog it would keep the old version of each updated Service in memory.
         self.compared = Compared::default();
         let failover_settled = *backlog_since.get_or_insert_with(Instant::now) + FAILOVER_DELAY;
         (Instant::now() < failover_settled).then_some(failover_settled)
@@ -380,8 +381,9 @@ async fn write_with_retries(
     write(client.clone(), wanted, allocator_owns_status).await
 }
 
-/// Writes a Service's annotations and, unless the allocator owns it, its load balancer status. Uses
-/// `update`, because Go kube-vip's RBAC rules do not grant `patch`. Unknown fields are preserved.
+/// Writes a Service's annotations and, unless the allocator owns it, its load balancer status. The allocator never owns
+/// that of a Service whose annotation names its addresses. Uses `update`, because Go kube-vip's RBAC rules do not grant
+/// `patch`. Unknown fields are preserved.
 async fn write(
     client: Client,
     wanted: &impl Wanted,
@@ -399,15 +401,16 @@ async fn write(
 
     set_annotations(&mut object, wanted);
     // The allocator leaves the status alone if the Service names its addresses in this annotation.
-    let own_addresses = object.annotations().get("kube-vip.io/loadbalancerIPs");
-    let has_own_addresses = own_addresses.is_some_and(|text| !text.trim().is_empty());
-    if !allocator_owns_status || has_own_addresses {
+    let annotated_addresses = object.annotations().get("kube-vip.io/loadbalancerIPs");
+    let has_annotated_addresses = annotated_addresses.is_some_and(|text| !text.trim().is_empty());
+    if !allocator_owns_status || has_annotated_addresses {
         set_load_balancer_status(&mut object, wanted);
     }
 
     // A status update also writes annotations (k8s.io/kubernetes, pkg/registry/core/service/strategy.go,
     // `serviceStatusStrategy`). Fall back to a regular update if the server ignores them.
     let mut object = api.replace_status(&name.name, &PostParams::default(), &object).await?;
+    // `set_annotations` returns whether it had to change any.
     let were_annotations_ignored = set_annotations(&mut object, wanted);
     if were_annotations_ignored {
         api.replace(&name.name, &PostParams::default(), &object).await?;
@@ -431,9 +434,10 @@ fn ingress_entry(ingress: &Ingress, is_proxied: bool) -> Value {
     let ports =
         ingress.ports.iter().map(|port| json!({ "port": port.port, "protocol": &*port.protocol }));
     let ports: Vec<Value> = ports.collect();
-    let kind = if ingress.address().is_some() { "ip" } else { "hostname" };
+    let field_name = if ingress.address().is_some() { "ip" } else { "hostname" };
 
-    let mut entry = json!({ kind: ingress.place, "ports": ports });
+    let ip_or_hostname = &ingress.place;
+    let mut entry = json!({ field_name: ip_or_hostname, "ports": ports });
     if is_proxied {
         entry["ipMode"] = "Proxy".into();
     }

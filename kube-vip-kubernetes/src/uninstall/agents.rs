@@ -45,18 +45,19 @@ impl Identity {
     /// (control plane, Services, or a named installation), and the instance name under which it
     /// keeps its state on the node.
     pub(super) fn from_container(container: &Value) -> Self {
-        // If the setting cannot be read, the instance name in the liveness probe tells the role.
+        // If `svc_enable` cannot be read, the instance name in the liveness probe tells whether Services are enabled.
         let instance_in_probe = probed_instance(container);
         let serves_services = is_enabled(container, "svc_enable", "services")
             .unwrap_or(instance_in_probe != Some(CONTROL_PLANE_INSTANCE));
 
+        // The role follows from the default instance name, which for a named installation is that name.
         let mut identity = match setting(container, "svc_installation", "installation") {
             Some(name) => Self::from_instance(name),
             None if serves_services => Self::from_instance(SERVICES_INSTANCE),
             None => Self::from_instance(CONTROL_PLANE_INSTANCE),
         };
 
-        // An explicit instance name replaces the role's default one.
+        // An explicit instance name replaces the role's default one. Its environment variable has two spellings.
         let explicit_instance = instance_in_probe
             .or_else(|| setting(container, "instance_name", "instanceName"))
             .or_else(|| setting(container, "INSTANCE_NAME", "instanceName"));

@@ -132,6 +132,7 @@ impl Cluster {
         operation: String,
         request: std::result::Result<http::Request<Vec<u8>>, request::Error>,
     ) -> Result<Value> {
+        // Building the request fails if an object's name is invalid. The message reads "failed to name the DaemonSet".
         let request =
             request.map_err(|error| UninstallError::Request("name", error.to_string()))?;
         let Self(connection) = self;

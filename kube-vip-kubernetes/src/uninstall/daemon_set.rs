@@ -262,6 +262,7 @@ impl DaemonSet {
     /// The control plane's first VIP and port as `HOST:PORT`, from the agents' settings; `None` if
     /// they have no VIP.
     fn control_plane_endpoint(&self) -> Option<String> {
+        // `setting` takes the name of an environment variable, and that of the equivalent flag.
         let addresses = setting(&self.container, "address", "address")
             .or_else(|| setting(&self.container, "vip_address", "vip"))?;
         let host = addresses.split(',').next()?.trim();
@@ -321,6 +322,7 @@ pub fn leftover_cleanup_warning(daemon_set: &Value) -> Option<String> {
         return None;
     }
 
+    // That uninstall also changed `maxUnavailable`, so the patch resets it to the Kubernetes default.
     let repair = json!({ "spec": {
         "template": {
             "metadata": { "annotations": { format!("{APP_ARMOR}/{CLEANUP}"): null } },

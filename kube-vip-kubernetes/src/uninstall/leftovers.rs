@@ -28,8 +28,8 @@ pub(super) async fn remove(
         Role::Services => Some(Installation::default()),
         Role::Installation(name) => match Installation::new(name) {
             Ok(installation) => Some(installation),
-            // A name that is invalid for an installation was only an instance name, and such agents
-            // have no objects of their own.
+            // Agents can also have a name that only separates their state on the node (an instance name). If it is
+            // invalid for an installation, they have no objects of their own.
             Err(_) => return Ok(Vec::new()),
         },
     };
@@ -40,12 +40,16 @@ pub(super) async fn remove(
     }
 
     let shared_nodes = nodes_of_other_agents(target, &agents, outcomes);
-    let key = installation.as_ref().map_or(PEER.to_owned(), Installation::peer_annotation);
-    remove_node_annotation(cluster, &key, &shared_nodes).await?;
+    let annotation_key =
+        installation.as_ref().map_or(PEER.to_owned(), Installation::peer_annotation);
+    remove_node_annotation(cluster, &annotation_key, &shared_nodes).await?;
 
     // Control-plane agents share their Lease with Go kube-vip, so it stays.
     let Some(installation) = installation else { return Ok(Vec::new()) };
-    remove_leases(cluster, &installation, shared_nodes.first().copied()).await
+
+    // Any other agent keeps all Leases in use. The message names one node as an example.
+    let example_shared_node = shared_nodes.first().copied();
+    remove_leases(cluster, &installation, example_shared_node).await
 }
 
 /// Removes the annotation `key` from all Nodes but `kept_nodes`.
@@ -61,8 +65,8 @@ async fn remove_node_annotation(cluster: &Cluster, key: &str, kept_nodes: &[&str
     Ok(())
 }
 
-/// The nodes where agents outside the uninstalled DaemonSet may have the same role, and so still
-/// need its Node annotation and Leases. Go kube-vip does not count.
+/// The nodes where agents outside the uninstalled DaemonSet may have the same role (control plane, Services, or a named
+/// installation), and so still need its Node annotation and Leases. Go kube-vip does not count.
 fn nodes_of_other_agents<'a>(
     target: &Target,
     agents: &'a [Agent],
@@ -70,17 +74,19 @@ fn nodes_of_other_agents<'a>(
 ) -> Vec<&'a str> {
     let mut nodes = Vec::new();
     for (node, outcome) in outcomes {
+        // `InUse` means that the cleanup found another agent there with the same instance name.
         if matches!(outcome, Outcome::InUse(_)) {
             nodes.push(node.as_str());
         }
     }
 
     for agent in agents {
-        // If the node was cleaned under this agent's instance name, it must be Go kube-vip: an agent
-        // of ours would have held the instance's lock and prevented that.
+        // `is_ours` is false for a Pod without this implementation's liveness probe, which only suggests Go kube-vip. A
+        // cleanup under the same instance name proves it: our agents hold a lock that would have prevented that.
         let is_go_kube_vip = !agent.is_ours
             && agent.identity.instance == target.instance()
             && outcomes.get(agent.node()) == Some(&Outcome::Cleaned);
+        // `belongs_to` is true for the Pods of the uninstalled DaemonSet.
         if agent.identity.role == target.identity.role
             && !agent.belongs_to(target)
             && !is_go_kube_vip
@@ -130,8 +136,8 @@ fn owns_lease(installation: &Installation, lease: &str) -> bool {
         return true;
     }
 
-    // Only a named installation has its own copy of the remaining stores. The default ones are shared by all agents
-    // without an installation name.
+    // The record of other load balancers is only used by agents for Services, so it always belongs to the installation.
+    // The other stores do so only if it has a name. Otherwise they are shared by all agents without one.
     let mut stores = vec![BALANCERS_STORE];
     if installation.name().is_some() {
         stores.extend([REGISTRY, DHCP_STORE, EGRESS_STORE, POOLS_STORE]);
@@ -157,9 +163,11 @@ fn external_state(installation: &Installation, lease: &Value) -> Option<&'static
     // Records are stored as annotations, so a Lease without any is empty.
     lease["metadata"].get("annotations")?;
 
-    // Each entry is the name of a store, and a description of its content.
+    // A store is a Lease that holds records. Each entry has a store's default name, and a description of its content.
+    // The list of other load balancers is left out, because it describes nothing that must be renewed or released.
     let mut stores = vec![(DHCP_STORE, "DHCP leases")];
     stores.extend(SERVICE_STORES.iter().filter(|(store, _)| *store != BALANCERS_STORE));
+    // `installation.store` returns the name of that store's Lease in this installation.
     let found = stores.into_iter().find(|(store, _)| installation.store(store) == name_of(lease));
     found.map(|(_, content)| content)
 }

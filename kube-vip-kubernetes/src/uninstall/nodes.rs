@@ -143,11 +143,13 @@ impl Cleanup {
     ) -> Result<()> {
         let agents: Vec<_> = agents.iter().filter(|agent| agent.node() == self.node).collect();
         if let Some(own) = agents.iter().find(|agent| agent.belongs_to(pods.target)) {
+            // This outcome is provisional: `is_finished` stays false, so a later call tries again.
             self.outcome = Outcome::Failed(format!("{} has not stopped", own.describe()));
             return Ok(());
         }
 
-        // A running agent's lock file stops a cleanup, but would not protect its data plane while it restarts.
+        // Do not rely on the other agent's lock file to stop the cleanup. The lock is free while that agent restarts,
+        // and the cleanup would then remove its data plane.
         if let Some(other) = agents.iter().find(|agent| agent.shares_instance_with(pods.target)) {
             self.outcome = Outcome::InUse(other.describe());
             self.is_finished = true;
@@ -169,9 +171,11 @@ impl Cleanup {
     /// The cleanup Pod for the current attempt. It refuses to clean up if it starts too late, when the agents may have
     /// been installed again. Each attempt allows more time for that start.
     fn pod_manifest(&self, pods: &Pods<'_>, deadline: Instant) -> Value {
-        // The node's clock may be ahead of ours, so count from the last failure that it has reported, if that is later.
-        let now = Timestamp::now().max(self.failed_at.unwrap_or_default());
-        let expiry = now.as_second() + START_SECONDS * self.attempts;
+        // The node checks the expiry by its own clock, which may be ahead of ours. `failed_at` is when the last Pod
+        // failed by that clock, so use it if it is later.
+        let node_time = Timestamp::now().max(self.failed_at.unwrap_or_default());
+        let expiry = node_time.as_second() + START_SECONDS * self.attempts;
+        // Build a Pod that cleans up only if it starts before `expiry`.
         let mut pod = pods.expiring(&self.node, expiry);
 
         // If an image ignores the expiry, the kubelet stops the Pod at the deadline, or after an hour at the latest.

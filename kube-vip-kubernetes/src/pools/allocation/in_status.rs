@@ -18,9 +18,8 @@ pub(super) struct StatusPass<'a> {
 }
 
 impl<'a> StatusPass<'a> {
-    /// Divides `services` into those that may keep the addresses in their status, and those that
-    /// wait for others. The kept addresses are marked as taken first, so that no other Service can
-    /// displace one by asking for it.
+    /// Divides `services` into those that may keep the addresses in their status, and those that need new addresses.
+    /// The kept addresses are marked as taken first, so that no other Service can displace one by asking for it.
     pub(super) fn keep_current_addresses(
         mut services: Vec<Entry<'a>>,
         tracker: &mut AddressTracker<'a>,
@@ -35,6 +34,7 @@ impl<'a> StatusPass<'a> {
         let mut waiting = Vec::new();
         for (name, service) in services {
             if tracker.may_keep(&name.namespace, service) {
+                // These Services follow MetalLB's rules, so only a sharing key lets them share an address.
                 tracker.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
                 kept.push((name, service));
             } else {

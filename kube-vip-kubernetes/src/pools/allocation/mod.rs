@@ -73,8 +73,9 @@ pub(super) fn allocate<'a>(
     allocation
 }
 
-/// Whether the Service's status is the only record of its addresses, as with MetalLB. That applies to our load
-/// balancers without kube-vip's address annotation, if MetalLB's objects are read.
+/// Whether the Service's status is the only record of its addresses, as with MetalLB. That applies if kube-vip is
+/// configured by MetalLB's custom resources, and the Service is one of ours, of type LoadBalancer, and lacks the
+/// annotation `kube-vip.io/loadbalancerIPs` (`address_fields.addresses`).
 fn follows_metallb_rules(
     service: &Service,
     policy: &Policy,
@@ -128,9 +129,9 @@ impl<'a> Backlog<'a> {
         backlog
     }
 
-    /// Sorts a Service whose addresses this allocator manages into the backlog. If it neither has nor requests an
-    /// address, it waits for one. Otherwise its addresses are marked as taken, and `allocation` gets an update if the
-    /// Service lacks kube-vip's label or its request is not recorded yet.
+    /// Adds a Service whose addresses this allocator manages. If it neither has nor requests an address, it joins
+    /// `self.waiting`. Otherwise its addresses are marked as taken, and `allocation` gets an update if its fields must
+    /// change.
     fn add_managed(
         &mut self,
         name: &'a Name,
@@ -138,9 +139,9 @@ impl<'a> Backlog<'a> {
         tracker: &mut AddressTracker<'_>,
         allocation: &mut Allocation,
     ) {
-        // A user's later change of the requested address overrides the allocated one.
-        let changed_fields = service.address_fields.with_changed_request();
-        let fields = changed_fields.as_ref().unwrap_or(&service.address_fields);
+        // A user's later change of the requested address overrides the allocated one. Without one, this is `None`.
+        let fields_after_user_edit = service.address_fields.with_changed_request();
+        let fields = fields_after_user_edit.as_ref().unwrap_or(&service.address_fields);
         if fields.addresses.is_none() && fields.request().is_none() {
             self.waiting.push((name, service));
             return;
@@ -148,18 +149,19 @@ impl<'a> Backlog<'a> {
 
         tracker.take_addresses_in_use(&name.namespace, service, fields, /* is_ours */ true);
 
-        let new_fields = fields.adopted();
-        if new_fields.allocated_addresses().is_some() {
+        // Add kube-vip's label. If there is no allocated address yet, the requested one becomes that.
+        let fields_to_write = fields.adopted();
+        if fields_to_write.allocated_addresses().is_some() {
             // These addresses are checked later against the Service's pool and IP families.
-            self.allocated.push((name, service, new_fields.clone()));
+            self.allocated.push((name, service, fields_to_write.clone()));
         }
-        if new_fields != service.address_fields {
-            allocation.updates.insert(name.clone(), new_fields);
+        if fields_to_write != service.address_fields {
+            allocation.updates.insert(name.clone(), fields_to_write);
         }
     }
 
-    /// Allocates new addresses: first to Services that must follow a change of pool or IP families,
-    /// and then to those without any, oldest first. The updates and failures go into `allocation`.
+    /// Allocates new addresses: first to Services that must follow a change of pool or IP families, and then to those
+    /// that this allocator has given none yet. The updates and failures go into `allocation`.
     fn allocate(self, tracker: &mut AddressTracker<'_>, allocation: &mut Allocation) {
         let Self { mut waiting, allocated } = self;
         for (name, service, fields) in allocated {
@@ -170,7 +172,8 @@ impl<'a> Backlog<'a> {
             }
         }
 
-        // Services with an address in their status go first, so that they keep it if it is in their pool.
+        // Such a Service may still have an address in its status, as from another load balancer. Those go first, so
+        // that they keep it if it is in their pool. Otherwise the oldest goes first.
         waiting.sort_by_key(|(name, service)| {
             (service.ingress_ips.is_empty(), &service.created, *name)
         });
@@ -337,12 +340,13 @@ impl<'a> AddressTracker<'a> {
         }
     }
 
-    /// Whether the Service's status has an address from an earlier load balancer that is in no pool. Such an address is
-    /// kept, because the Service's clients know it. That does not apply if kube-vip has managed the Service before, if
-    /// it asks kube-vip for a pool, or if its status has a reserved address.
+    /// Whether the Service's status has an address that is in no pool, and so comes from an earlier load balancer. Such
+    /// an address is kept, because the Service's clients know it. That does not apply if kube-vip has managed the
+    /// Service before, if it asks kube-vip for a pool, or if its status has a reserved address.
     fn has_inherited_address(&self, namespace: &str, service: &Service) -> bool {
         let addresses = &service.ingress_ips;
         let has_reserved = addresses.iter().any(|address| self.reserved.contains(address));
+        // On a Service with MetalLB's annotations, the request for a pool was meant for MetalLB.
         let has_asked_for_pool = service.requested_pool.is_some() && !service.is_from_metallb;
         let was_managed_before = service.address_fields.is_labelled();
         if was_managed_before || has_asked_for_pool || has_reserved {
@@ -382,6 +386,9 @@ impl<'a> AddressTracker<'a> {
     /// Checks a Service that already has allocated addresses. It gets new ones if it now requests
     /// another pool, and further ones if it has gained an IP family. Returns its new fields, or
     /// `None` if they stay. An address that is no longer in its pool is an error.
+    ///
+    /// A Service can request a named pool. Other addresses come from the pool that the ConfigMap defines for its
+    /// namespace.
     fn update_allocated(
         &mut self,
         namespace: &str,
@@ -399,6 +406,7 @@ impl<'a> AddressTracker<'a> {
 
         let missing_families = missing_families(service, &current);
         let lacks_a_family = !current.is_empty() && !missing_families.is_empty();
+        // MetalLB's annotation `loadBalancerIPs` lists the exact addresses that the user wants, so none is added.
         let has_metallb_request = fields.metallb_request.is_some();
         if lacks_a_family && !has_metallb_request {
             // Ask only for the missing families, and from the pool of the current addresses.
@@ -430,22 +438,24 @@ impl<'a> AddressTracker<'a> {
         Ok(self.updated_fields(service, fields, &new, /* interface */ None))
     }
 
-    /// Allocates an address for each IP family that `service` lists, and returns `fields` with those added to the
-    /// `current` ones. If there is none to give, that is an error for a Service that requires dual-stack, and otherwise
+    /// Allocates an address for each IP family in `request`, which is a copy of the Service that lists only its missing
+    /// families. Returns `fields` with those addresses added to the `current` ones.
+    ///
+    /// If the allocation fails, that is an error for a Service that requires dual-stack, and otherwise the result is
     /// `None`.
     fn add_families(
         &mut self,
         namespace: &str,
-        service: &Service,
+        request: &Service,
         fields: &AddressFields,
         current: Vec<IpAddr>,
     ) -> Result<Option<AddressFields>, Problem> {
-        match self.allocate_addresses(namespace, service) {
+        match self.allocate_addresses(namespace, request) {
             Ok(more) => {
                 let all = [current, more].concat();
-                Ok(Some(self.updated_fields(service, fields, &all, /* interface */ None)))
+                Ok(Some(self.updated_fields(request, fields, &all, /* interface */ None)))
             }
-            Err(problem) if service.requires_dual_stack => Err(problem),
+            Err(problem) if request.requires_dual_stack => Err(problem),
             Err(_) => Ok(None),
         }
     }
@@ -459,6 +469,8 @@ impl<'a> AddressTracker<'a> {
         addresses: &[IpAddr],
     ) -> Result<(), Problem> {
         let Ok((key, pool)) = self.namespace_pools.pool_for(namespace) else {
+            // There is no pool to compare with. An address that `loadBalancerIP` or MetalLB's annotation requests needs
+            // none.
             let was_set_on_purpose = fields.request().is_some();
             if !was_set_on_purpose && let Some(address) = addresses.first() {
                 return Err(Problem::Orphaned(*address));
@@ -466,6 +478,7 @@ impl<'a> AddressTracker<'a> {
             return Ok(());
         };
 
+        // The allocator repeats its addresses in the annotation `from-pool`. A user's own may lie outside the pool.
         let was_written_by_allocator = fields.from_pool.is_some();
         if was_written_by_allocator
             && let Some(address) = addresses.iter().find(|address| !pool.contains(**address))
@@ -514,7 +527,7 @@ impl<'a> AddressTracker<'a> {
         namespace: &str,
         service: &Service,
     ) -> Result<Vec<IpAddr>, Problem> {
-        let (key, pool) = self.namespace_pools.pool_for(namespace)?;
+        let (config_map_key, pool) = self.namespace_pools.pool_for(namespace)?;
         let shares_by_port = self.namespace_pools.allows_sharing(namespace);
 
         let mut allocated = Vec::new();
@@ -522,14 +535,18 @@ impl<'a> AddressTracker<'a> {
         for &family in &service.families {
             // A pool that leaves this family to DHCP gives `0.0.0.0` or `::`.
             let found = pool.dhcp(family).or_else(|| {
-                self.find_in_namespace_pool((key, pool), family, service, shares_by_port)
+                self.find_in_namespace_pool((config_map_key, pool), family, service, shares_by_port)
             });
             if let Some(address) = found {
                 allocated.push(address);
             } else if first_problem.is_none() {
-                let ranges = std::iter::once(pool);
-                first_problem =
-                    Some(Problem::no_address(key.to_owned(), ranges, family, &self.reserved));
+                let pools = std::iter::once(pool);
+                first_problem = Some(Problem::no_address(
+                    config_map_key.to_owned(),
+                    pools,
+                    family,
+                    &self.reserved,
+                ));
             }
         }
 
@@ -538,12 +555,16 @@ impl<'a> AddressTracker<'a> {
         {
             return Err(problem);
         }
+        // Mark the addresses as used.
         self.take_all(&allocated, service, shares_by_port);
         Ok(allocated)
     }
 
     /// Finds an address of `family` in the pool, without taking it. Prefers the Service's present
     /// address, then one that it can share, then a free one.
+    ///
+    /// An address can be shared if the ConfigMap allows that for different ports (`shares_by_port`), or by MetalLB's
+    /// sharing key (`service.sharing`).
     fn find_in_namespace_pool(
         &mut self,
         (key, pool): (&'a str, &'a Pool),
@@ -555,7 +576,7 @@ impl<'a> AddressTracker<'a> {
         let is_usable = |address: &IpAddr| {
             pool.contains(*address)
                 && Family::of(*address) == family
-                && self.has_room(address, service, shares_by_port)
+                && self.is_free_or_shareable(address, service, shares_by_port)
         };
 
         if let Some(present) = service.ingress_ips.iter().copied().find(is_usable) {
@@ -570,7 +591,8 @@ impl<'a> AddressTracker<'a> {
             }
         }
 
-        // Each pool's iterator is kept for the whole pass, so that no taken address is skipped twice.
+        // Each pool's iterator is kept for the whole pass, so that the next search does not scan the taken addresses
+        // again.
         let free = self.free.entry((key, family)).or_insert_with(|| {
             let all = pool.addresses(family);
             let all: Box<dyn Iterator<Item = IpAddr>> =
@@ -580,9 +602,16 @@ impl<'a> AddressTracker<'a> {
         first_untaken(free, &self.taken)
     }
 
-    /// Whether an address of a namespace's pool is free, or the Service may share it: by MetalLB's
-    /// sharing key, or with `shares_by_port` if it is IPv4 and the ports differ.
-    fn has_room(&self, address: &IpAddr, service: &Service, shares_by_port: bool) -> bool {
+    /// Whether the Service may use an address of a namespace's pool, because the address is free or can be shared.
+    ///
+    /// Services can share an address if they have the same MetalLB sharing key (`Keyed`). With `shares_by_port`, they
+    /// can also share an IPv4 address on different ports (`Ports`). An address that is taken `Whole` is never shared.
+    fn is_free_or_shareable(
+        &self,
+        address: &IpAddr,
+        service: &Service,
+        shares_by_port: bool,
+    ) -> bool {
         match self.taken.get(address) {
             None => true,
             Some(Taken::Ports(ports)) => {

@@ -70,14 +70,16 @@ pub(super) fn candidate_pools<'a>(
     {
         match check_permitted(policy, pool, namespace, service) {
             Ok(()) => pools.push(pool),
+            // Until the Namespace's labels are known, this pool may be the best one. So do not choose another.
             Err(Problem::NamespacePending) => return Err(Problem::NamespacePending),
             Err(_) => {}
         }
     }
 
     pools.sort_by_key(|(_, pool)| {
-        // `false` sorts first: the pool of the present address, then those with a priority (lowest number first), then
-        // those restricted to certain Services or namespaces, then the rest.
+        // `false` sorts first. The pool of the present address leads. Next come the dedicated pools, which have a
+        // priority or are restricted to certain Services or namespaces. Among those, the lowest priority number wins,
+        // and pools without one follow.
         (
             !has_status_address(pool, service),
             !pool.is_dedicated(),
@@ -164,7 +166,8 @@ impl<'a> AddressTracker<'a> {
             return Some(shared);
         }
 
-        // Each pool's iterator is kept for the whole pass, so that no taken address is skipped twice.
+        // Each pool's iterator is kept for the whole pass, so that the next search does not scan the taken addresses
+        // again.
         let free = self.free_named.entry((name, family)).or_insert_with(|| {
             let all = pool.ranges.iter().flat_map(move |range| range.addresses(family));
             let all: Box<dyn Iterator<Item = IpAddr>> = Box::new(all);

@@ -30,12 +30,15 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb_namespace: Option
     // The ConfigMap defines both named pools and pools per namespace.
     let config_map = config_map_data(listings).unwrap_or_default();
     builder.update_pools(&mut policy.definitions.pools, &config_map);
+    // Addresses from deleted pools may still be in use, so remember their ranges. Without a successful list of the
+    // ConfigMap, the last pools per namespace stay.
     policy.definitions.remember_former_pools(&last.definitions);
     if listings.is_listed(Kind::ConfigMap) {
         policy.by_namespace = config_map.into();
     }
 
-    // At this point `problems` concerns only the pools.
+    // `has_all_pools` says that no pool is invalid or unreadable. At this point `problems` concerns only the pools.
+    // `AddressPool` is MetalLB's kind, of which there must be at least one object.
     policy.has_all_pools = builder.problems.is_empty()
         && listings.is_listed(Kind::ConfigMap)
         && listings.has_any(Kind::AddressPool);
@@ -47,6 +50,7 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb_namespace: Option
         builder.report_unused_namespace_pools(&policy);
     }
 
+    // Copy the labels that selectors refer to, and note which of MetalLB's components are running.
     update_labels(&mut policy, listings);
     let metallb = reads_metallb.then(|| Components::new(listings, last.metallb.as_ref()));
     Policy { problems: builder.problems, metallb, is_current: true, ..policy }
@@ -152,7 +156,7 @@ impl<'a> Builder<'a> {
         pools: &mut BTreeMap<String, NamedPool>,
         config_map: &BTreeMap<String, String>,
     ) {
-        // A pool whose key was removed from the ConfigMap is dropped at once.
+        // A pool whose key was removed from the ConfigMap is dropped at once. That is known only if it could be listed.
         let pool_texts = named_pool_texts(config_map);
         if self.listings.is_listed(Kind::ConfigMap) {
             pools.retain(|name, pool| pool.is_metallb || pool_texts.contains_key(name.as_str()));
@@ -173,6 +177,8 @@ impl<'a> Builder<'a> {
         }
         changed.retain(|(name, pool)| pools.get(*name) != Some(pool));
 
+        // A deleted MetalLB pool stops assigning automatically, but stays in case MetalLB is being uninstalled. It is
+        // dropped only if a changed pool overlaps it.
         retire_deleted_metallb_pools(pools, &changed, self.listings);
         self.remove_conflicting(pools, &mut changed);
         insert_all(pools, changed);
@@ -293,9 +299,9 @@ impl<'a> Builder<'a> {
             }
 
             if let Some(text) = describe_list_failure(listing, &kinds, reads_metallb) {
-                // Without a CRD, the last known objects stay in force, so that is only a warning.
-                let is_refused = *listing != Listing::NotInstalled;
-                self.report(*kind, WHOLE_KIND, is_refused, text);
+                // The failure is an error, except for a missing CRD: the last known objects then stay in force.
+                let is_error = *listing != Listing::NotInstalled;
+                self.report(*kind, /* object name */ WHOLE_KIND, is_error, text);
             }
         }
     }

@@ -29,15 +29,17 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// forbidden.
 pub(super) async fn read(server: &Access, name: Option<LeaseName>) -> Definitions {
     let Some(name) = name else { return Definitions::default() };
+    let request_timeout = RETRY_INTERVAL;
+    let retry_delay = SETTLE_TIME;
     loop {
-        match timeout(RETRY_INTERVAL, Store::new(server.clone(), name.clone()).read(KEY)).await {
+        match timeout(request_timeout, Store::new(server.clone(), name.clone()).read(KEY)).await {
             Ok(Ok(text)) => return decode(text.as_deref(), &name),
             // An API server that is starting denies everything. So believe a denial only once some request of this
             // process has succeeded.
             Ok(Err(error)) if error::is_forbidden(&error) && server.requests().has_succeeded() => {
                 return Definitions::default();
             }
-            Ok(Err(_)) | Err(_) => sleep(SETTLE_TIME).await,
+            Ok(Err(_)) | Err(_) => sleep(retry_delay).await,
         }
     }
 }

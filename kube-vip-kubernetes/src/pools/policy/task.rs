@@ -77,9 +77,13 @@ impl PolicyWatch {
     /// Spawns the task that watches `sources` and derives the address pools and announcements from
     /// them. It runs until all clones of the result are dropped.
     pub fn start(server: Access, sources: Sources) -> Self {
+        // A `Part` is a watch channel whose value is also saved on disk for restarts.
         let output = Part::optional(server.saved(), "pool-policy");
-        let (needs_nodes, node_demand) = watch::channel(false);
-        let watch = Self { policy: output.subscribe(), sources: sources.clone(), needs_nodes };
+
+        // Callers set this flag to make the task watch the Nodes' labels too.
+        let (needs_nodes, needs_nodes_receiver) = watch::channel(false);
+        let policy_watch =
+            Self { policy: output.subscribe(), sources: sources.clone(), needs_nodes };
 
         let task = Task {
             server,
@@ -91,10 +95,10 @@ impl PolicyWatch {
         tokio::spawn(async move {
             tokio::select! {
                 () = output.closed() => {}
-                () = task.run(&output, node_demand) => {}
+                () = task.run(&output, needs_nodes_receiver) => {}
             }
         });
-        watch
+        policy_watch
     }
 
     /// Adds the Nodes' labels to the policy. The first call waits briefly for them.
@@ -128,13 +132,13 @@ impl DeletionTimer {
         self.due.is_some_and(|at| at <= Instant::now())
     }
 
-    /// Starts or continues the delay before deleted MetalLB objects are forgotten, or clears it if
-    /// `policy` has none. `last` is the previous policy.
+    /// Starts or continues the delay before deleted MetalLB objects are forgotten. Clears the delay if `policy` has no
+    /// deleted objects. `last` is the previous policy.
     fn update(&mut self, policy: &Policy, last: &Policy, listings: &Listings) {
         let now = Instant::now();
 
-        // Once MetalLB's CRDs have been missing, its objects may be restored one by one, and those not back yet look
-        // deleted. So use the long delay until all pools are back and no deletion is pending.
+        // After MetalLB's CRDs have been missing, a user may restore its objects one by one. Meanwhile the others look
+        // deleted. So wait for the longer `RESTORATION_TIME`, until all pools are back and no deletion is pending.
         if policy.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds) {
             self.delay = RESTORATION_TIME;
         } else if self.due.is_none() && last.has_all_pools {
@@ -243,14 +247,17 @@ impl Task {
         }
     }
 
-    /// Forgets MetalLB's deleted objects, for each kind that the API server confirms is not being
-    /// uninstalled.
+    /// Removes the MetalLB objects that are missing from the API server's `listings` from the `definitions` in force.
+    ///
+    /// Uninstalling MetalLB deletes its objects too, but kube-vip must go on using them. So objects of a kind are
+    /// removed only if the API server confirms that their CRD and namespace remain.
     async fn apply_deletions(&self, definitions: &mut Definitions, listings: &Listings) {
         let Some(namespace) = &self.sources.metallb else { return };
         let mut server = LazyClient::new(self.server.clone());
         for kind in deleted_kinds(definitions, listings) {
             let check =
                 async { is_being_uninstalled(server.client().await?, kind, namespace).await };
+            // A timeout or an error confirms nothing.
             let is_still_installed = matches!(timeout(REQUEST_TIMEOUT, check).await, Ok(Ok(false)));
             if is_still_installed {
                 definitions.forget_deleted(kind, listings);

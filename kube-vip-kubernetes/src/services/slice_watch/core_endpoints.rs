@@ -133,9 +133,10 @@ impl Converter {
         }
     }
 
-    /// Converts an Endpoints object into slices, and those into events with `to_event`. Slices are numbered, so
-    /// deletion events follow for the numbers that only the object's previous version had. Records the new number of
-    /// slices.
+    /// Converts an Endpoints object into slices, and those into events with `to_event`.
+    ///
+    /// Each slice is named after its index. If the object's previous version had more slices, deletion events for the
+    /// surplus ones follow. `self.counts` remembers how many each object has.
     fn replace(
         &mut self,
         object: Endpoints,

@@ -49,8 +49,11 @@ pub fn follow_slices(
     namespace: Option<&str>,
     services: watch::Receiver<Option<Services>>,
 ) -> watch::Receiver<Option<Slices>> {
-    let spec = Spec::required("endpointslices").of("endpointslices");
-    let (reflector, receiver) = Reflector::saved("EndpointSlices", &server, spec, format::SLICES);
+    // The cache is saved on disk under the first name, and is required to start without the API server. The second name
+    // is the resource that is then reported as stale.
+    let saved_as = Spec::required("endpointslices").of("endpointslices");
+    let (reflector, receiver) =
+        Reflector::saved("EndpointSlices", &server, saved_as, format::SLICES);
     tokio::spawn(run(server, namespace.map(str::to_owned), services, reflector));
     receiver
 }
@@ -79,11 +82,13 @@ async fn run(
 
     let mut client = LazyClient::new(server);
     let mut relists = Relists::new();
+    // The cache limits the slices per Service and the endpoints per namespace. Those that did not fit are retried.
     let mut capacity_retry = interval(CAPACITY_RETRY_INTERVAL);
 
     loop {
         // Comparisons and relists wait while the watch itself lists all slices.
         let is_list_complete = !reflector.is_listing();
+        // `paused_until` limits how often the Services are compared with the cache.
         let may_compare = is_list_complete && Instant::now() >= relists.paused_until;
         let next_relist = relists.due.values().min().copied();
         let may_relist = is_list_complete && next_relist.is_some();
@@ -92,6 +97,7 @@ async fn run(
             () = reflector.cache.closed() => return,
             event = events.next() => {
                 let Some(event) = event else { return };
+                // `Labelled` is a slice together with its Service.
                 reflector.handle::<Labelled>(event.map(|event| with_service(event, &services)));
             }
             // Wake up when the next comparison is allowed.
@@ -168,6 +174,9 @@ impl Relists {
     /// Compares the cached slices with the Services: frees slices that no Service uses, and returns
     /// the Services whose slices must be listed again. Where possible, it looks only at what has
     /// changed since the last comparison.
+    ///
+    /// With `RetryOverLimit`, it looks at everything, and also returns the Services whose slices did not fit into the
+    /// cache.
     fn compare(
         &mut self,
         services: &mut watch::Receiver<Option<Services>>,
@@ -184,6 +193,7 @@ impl Relists {
             let Some(slices) = slices else { return false };
             let Some(services) = &*services else { return false };
 
+            // Both `services_to_relist` methods also free the unused slices.
             incomplete = if let Some(last) = self.last_comparison.take()
                 && !retry_over_limit
                 && let Some(changed) = changed_since(&last, services, slices)

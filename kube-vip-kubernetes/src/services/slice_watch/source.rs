@@ -57,8 +57,10 @@ impl Source {
         })
     }
 
-    /// Passes on an event of the EndpointSlice watch, except that a forbidden list is replaced with a fallback to
-    /// Endpoints. When that stream ends, the EndpointSlice watch lists again. A completed list records that Endpoints
+    /// Turns an event of the EndpointSlice watch into a stream, which normally has just that event.
+    ///
+    /// If RBAC has refused to list EndpointSlices, the stream instead watches the older Endpoints API. The
+    /// EndpointSlice watch lists again when the stream ends. Once such a list is complete, this records that Endpoints
     /// are no longer read.
     fn forward_or_fall_back(
         self: &Arc<Self>,

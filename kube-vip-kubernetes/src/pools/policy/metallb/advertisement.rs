@@ -92,7 +92,8 @@ pub(in super::super) fn l2(spec: &mut Spec, listings: &Listings) -> Result<Bindi
     Ok(binding)
 }
 
-/// Translates a `BGPAdvertisement`. `aliases` maps the names from `Community` objects to their
+/// Translates MetalLB's `BGPAdvertisement` into an advertisement with the pools that it applies to (a `Binding`).
+/// `listings` has the other objects that it may refer to. `aliases` maps the names from `Community` objects to their
 /// values.
 pub(in super::super) fn bgp(
     spec: &mut Spec,
@@ -108,6 +109,8 @@ pub(in super::super) fn bgp(
     let ipv4_length = take_aggregate_length(spec, "aggregationLength", /* host_length */ 32)?;
     let ipv6_length =
         take_aggregate_length(spec, "aggregationLengthV6", /* host_length */ 128)?;
+    // Both arrays are [IPv4, IPv6]. The lengths are stored separately, because records of earlier releases have only
+    // the flags.
     advertisement.aggregates = [ipv4_length.is_some(), ipv6_length.is_some()];
     binding.prefix_lengths = [ipv4_length, ipv6_length];
     Ok(binding)

@@ -67,7 +67,8 @@ pub(in super::super) fn peer(
     let (local_as, remote_as) = take_as_numbers(spec)?;
     let (hold_seconds, keepalive_seconds) = take_timers(spec)?;
 
-    // These two steps remove fields that cannot be applied, which then read as unset below.
+    // Remove the fields that kube-vip cannot apply from `spec` first, so that they read as unset below. `take_multihop`
+    // removes `bfdProfile` from a multihop peer.
     let multihop = take_multihop(spec)?;
     remove_unsupported(spec, listings)?;
 
