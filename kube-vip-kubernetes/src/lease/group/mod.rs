@@ -5,8 +5,8 @@
 
 mod contest;
 mod early_claims;
+mod lease_state;
 mod members;
-mod seat;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -15,12 +15,12 @@ use std::time::Duration;
 use kube_vip_base::cadence::{BEAT, LATE_ROUND};
 
 use self::early_claims::EarlyClaims;
+use self::lease_state::REPEATS;
+pub(super) use self::lease_state::{Check, EndedTenure, LeaseState, Restored, Rival};
+pub use self::lease_state::{CheckRequest, Responder};
 use self::members::DELEGATES;
 pub(super) use self::members::Members;
 pub use self::members::{Liveness, Rule};
-use self::seat::REPEATS;
-pub(super) use self::seat::{Check, EndedTenure, LeaseState, Restored, Rival};
-pub use self::seat::{CheckRequest, Responder};
 use super::claim::{CLAIM_LIFETIME, Claim, ClaimKind, HEARTBEAT, LeaseId, Message};
 
 /// The interval between messages while there is news.

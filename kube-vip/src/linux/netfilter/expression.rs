@@ -456,7 +456,9 @@ fn load_conntrack(out: &mut Attributes<'_>, key: ConntrackKey, to: Register) {
     out.u32(nfta::CT_DREG, to.number()).u32(nfta::CT_KEY, key as u32);
     if matches!(
         key,
-        ConntrackKey::OriginalDestinationPort | ConntrackKey::OriginalDestination4 | ConntrackKey::OriginalDestination6
+        ConntrackKey::OriginalDestinationPort
+            | ConntrackKey::OriginalDestination4
+            | ConntrackKey::OriginalDestination6
     ) {
         out.bytes(nfta::CT_DIRECTION, ORIGINAL);
     }
