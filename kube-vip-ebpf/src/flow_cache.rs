@@ -96,7 +96,7 @@ pub(crate) fn pause() {
 fn add<F: Family>(flow: &F::Tuple, backend: &F::FlowRecord, section: u32) -> bool {
     let Some([addresses, ports]) = tuple_words::<F>(flow) else { return false };
     let (_, _, id) = F::record_parts(backend);
-    // An entry has no room for flags (`flags`), a substitute port or an id of more than 16 bits.
+    // An entry has no room for flags, a substitute port or an id of more than 16 bits.
     let unstorable_bits = u32::from(backend.flags() | backend.new_client_port()) | id >> 16;
     cache_flow(addresses, ports, section, pack::<F>(backend), unstorable_bits) != 0
 }

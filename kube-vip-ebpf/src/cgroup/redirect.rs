@@ -71,8 +71,8 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     let Some(frontend) = maps::frontend([high, low, ports.frontend_word()]) else {
         return Verdict::Proceed;
     };
-    // A retired frontend and the agent's health checks are not redirected, and neither is anything once a dead agent's
-    // time is up.
+    // Calls to a retired frontend are not redirected, and neither are the agent's health checks of a host address. The
+    // agent's absence may end redirection too.
     if is_exempt(call, frontend.flags) {
         return Verdict::Proceed;
     }

@@ -191,8 +191,8 @@ pub(super) fn segments_and_bytes(ctx: &TcContext, ip_offset: usize) -> (u64, u64
 
 /// Reads what a backend's reply says about the state of its connection, and packs it into one word to save stack.
 ///
-/// The low bits hold the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects (see [`sequence`]). The high bits
-/// hold the TCP flags as [`record::flag_bits`], and [`REFUSAL_BIT`] for an RST that refuses a new connection.
+/// The low bits hold the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects (see [`encode_sequence`]). The high
+/// bits hold the TCP flags as [`record::flag_bits`], and [`REFUSAL_BIT`] for an RST that refuses a new connection.
 #[inline(always)]
 fn pack_ack_and_flags(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     if protocol == protocol::TCP

@@ -16,7 +16,7 @@ pub trait Record: Copy {
     /// Client port to rewrite to, host order, or 0 to keep it. A flow record has the substitute port, and a reply
     /// record the original one.
     fn new_client_port(&self) -> u16;
-    /// The acknowledgement expected from the client, encoded by [`sequence`]; 0 until the backend has replied.
+    /// The acknowledgement expected from the client, encoded by [`encode_sequence`]; 0 until the backend has replied.
     fn expected_ack(&self) -> u64;
     /// A time in `CLOCK` seconds. In the half-open record of a TCP or SCTP reply, it is the expected acknowledgement
     /// number instead.

@@ -19,8 +19,8 @@ pub(super) enum Arrival {
     Tunnel,
 }
 
-/// Returns how often a packet has been passed on since a peer first forwarded it, or `None` if it is not from a peer.
-/// Peers keep this attempt number in a reserved range of TTLs, the TTL mark.
+/// Returns the attempt number of a packet that a peer has forwarded. Peers keep that number in a reserved range of
+/// TTLs, the TTL mark. Returns `None` if the mark is absent or untrusted.
 #[inline(always)]
 pub(super) fn attempt_if_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
     let attempt = mark::position(F::ttl(ip))?;

@@ -31,7 +31,7 @@ pub(crate) struct Transport<'a> {
     pub(super) opens_connection: bool,
     /// TCP flags; all false for other protocols.
     pub(super) tcp_flags: TcpFlags,
-    /// The TCP acknowledgement number or SCTP verification tag, encoded by [`sequence`]; 0 if absent.
+    /// The TCP acknowledgement number or SCTP verification tag, encoded by [`encode_sequence`]; 0 if absent.
     pub(super) ack_number: u64,
 }
 

@@ -443,7 +443,8 @@ impl Candidate {
             return;
         }
 
-        // Read (`Look`) at once. The delay applies to the request after that, so that failing writes cannot loop.
+        // Read (`Look`) at once. If that finds the Lease unchanged, the delay applies to the next request, so that
+        // failing writes cannot loop.
         self.next_request_at = now.boot + self.retry_delay();
         self.in_flight = Some(Pending::Read { after_conflict: true });
         actions.push(Action::Ask(Request::Look));

@@ -189,8 +189,8 @@ impl PathRestorer<'_, '_> {
     /// Whether the frontend needs its flag `silent`, given the path that was restored for a backend whose host has
     /// stopped answering.
     ///
-    /// The flag has two effects. Packets without a backend are discarded instead of refused. And the eBPF programs do
-    /// not send a UDP datagram to other hosts in search of its session.
+    /// The flag has two effects. Packets without a backend are discarded instead of refused. And with session affinity,
+    /// the eBPF programs do not send a UDP datagram to other hosts in search of its session.
     fn must_drop_after(&self, restored_path: RestoredPath) -> bool {
         match restored_path {
             // With nftables, the backend has a path again, so its clients are not refused.

@@ -77,7 +77,7 @@ fn plan_vip(
     let config = &view.config;
     let record = config.vips.get(address);
     let mut vip = Vip {
-        // A guarded VIP drops all traffic except that to its balanced ports.
+        // On a guarded VIP, traffic that matches no frontend reaches the kernel only if it is a reply.
         guarded: record.is_some_and(|record| record.guarded),
         egress: record.is_some_and(|record| record.egress),
         has_virtual_mac: config.vips.macvlan(address).is_some(),

@@ -427,7 +427,8 @@ impl ProbeReply {
 }
 
 impl Probe {
-    /// Whether two probe results are equal, apart from their timestamps.
+    /// Whether two probe results are equal, apart from their timestamps. `age` and `stale` count only through
+    /// [`ProbeReply::has_agent`].
     pub fn says(&self, other: &Self) -> bool {
         let (Self::Answered(left), Self::Answered(right)) = (self, other) else {
             return self == other;

@@ -82,7 +82,7 @@ impl Pool {
         let mut pools: Vec<Self> = Vec::new();
         for entry in entries {
             // The range includes a CIDR's network and broadcast addresses (its ends). Independently of that, reserved
-            // addresses, such as those ending in .0 or .255, are never allocated.
+            // addresses, such as those ending in .0 or .255, are not allocated unless `include_ends` allows them.
             let (first, last) = parse_range(entry.trim(), /* skips_ends */ false)?;
             let pool = Self { ranges: vec![(first, last)], allocates_reserved: false };
             if first.is_unspecified() {

@@ -91,7 +91,7 @@ pub(super) async fn run(
         ));
     }
 
-    // `stop` is a method of the boxed `Election` trait object.
+    // `Election::stop` takes `self` in a `Box`.
     Box::new(member).stop().await;
     Ok(())
 }

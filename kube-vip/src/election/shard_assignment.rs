@@ -38,7 +38,8 @@ pub(super) fn shard_participations<'a>(
             target = failover_targets[index];
         }
 
-        // Without a target no host is eligible. All compete then, so that the shard still gets a holder.
+        // Without a target, no host but perhaps the holder is eligible. All compete then, so that a free shard still
+        // gets a holder.
         let should_compete = target.is_none_or(|target| target == host);
         participations.push(participation(host, holder, should_compete));
     }

@@ -420,7 +420,7 @@ impl LeaseState {
         }
 
         if self.is_owner() && claim.kind != ClaimKind::Taking {
-            // Any kind but `Taking` means that the sender answers or has answered for the VIPs. Clients may have learnt
+            // With any kind but `Taking`, the sender answers or may have answered for the VIPs. Clients may have learnt
             // its MAC address, so this host must announce the VIPs again.
             self.was_contested = true;
         }

@@ -122,7 +122,7 @@ impl Tenure {
             && probe.responder == Some(Responder::Node)
         {
             let first_reply = *self.first_foreign_reply.get_or_insert(probe.started);
-            // The owner probes once per heartbeat, so a gap of half of one tells a later probe from the first.
+            // The owner probes at most once per heartbeat, so a gap of half of one tells a later probe from the first.
             let min_gap = HEARTBEAT / 2;
             return first_reply + min_gap <= probe.started;
         }

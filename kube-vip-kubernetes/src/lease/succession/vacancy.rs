@@ -721,8 +721,8 @@ impl Succession {
             return Some(first_read_or_last_veto + duration);
         }
 
-        // Routed VIPs have no link to probe, so listen for an agent that has taken over without writing the Lease. Such
-        // a takeover is possible only once the last write is a whole lease duration old.
+        // Routed VIPs have no link to probe, so listen for an agent that has taken over without writing the Lease. A
+        // silent holder is replaced like that only once its last write is a whole lease duration old.
         let renewal_age_micros =
             step.now.wall.saturating_sub(self.record()?.renewed).unsigned_abs();
         let is_renewal_old = Duration::from_micros(renewal_age_micros) >= duration;

@@ -177,8 +177,8 @@ impl<'a> Builder<'a> {
         }
         changed.retain(|(name, pool)| pools.get(*name) != Some(pool));
 
-        // A deleted MetalLB pool stops assigning automatically, but stays in case MetalLB is being uninstalled. It is
-        // dropped only if a changed pool overlaps it.
+        // A deleted MetalLB pool stops assigning automatically, but stays for now, in case MetalLB is being
+        // uninstalled. It is dropped at once only if a changed pool overlaps it.
         retire_deleted_metallb_pools(pools, &changed, self.listings);
         self.remove_conflicting(pools, &mut changed);
         insert_all(pools, changed);

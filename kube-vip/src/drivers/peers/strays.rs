@@ -405,8 +405,9 @@ impl<'a> HostLookup<'a> {
         // Routers may send the packets of a routed VIP to any host, and not only to one owner.
         let is_routed = entry.frontend.routed;
 
-        // Such a port's packets stay on the VIP's owner, which is what an empty slot means. The local table would be
-        // wrong here, because it names this host's own proxy. A port with one owner is never routed.
+        // If the port is left to the service proxy of the VIP's owner, its packets stay there, which is what an empty
+        // slot means. The local table would be wrong, because it names this host's own proxy. Such a port is never
+        // routed.
         if self.is_served_by_owners_proxy(flow) {
             return Some(Selection { node: EMPTY_SLOT, is_routed: false });
         }

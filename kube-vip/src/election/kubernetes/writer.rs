@@ -201,8 +201,8 @@ impl OwnershipWriter {
         let has_seen_lease = !state.last_uid.is_empty();
         if !has_seen_lease && let Some(verified) = &self.verified {
             // The Lease lists the VIPs that have passed conflict detection, but this agent has never read it. It can
-            // then own the Lease only because an earlier agent on this host saw it with an owner. So mark all VIPs as
-            // having passed.
+            // then own the Lease only if it had an owner before, according to a peer's claim or to an earlier agent on
+            // this host. So mark all VIPs as having passed.
             verified.mark(|_| true);
         }
     }

@@ -52,8 +52,8 @@ enum Scope {
 /// Replies are normally relayed by other tables, with the nftables `dup` statement. `has_dup` says for which IP
 /// families the kernel has that statement. A family without it has all its replies relayed here.
 ///
-/// Large IPv4 replies are always relayed here. `dup` would set their DF bit, so that the Pod's node could not fragment
-/// them. IPv6 has no such bit.
+/// Large, unfragmented IPv4 replies without the DF bit are relayed here in any case. `dup` would set that bit, so that
+/// the Pod's node could not fragment them. IPv6 has no such bit.
 pub(super) fn write(
     out: &mut Writer<'_>,
     relays: &BTreeMap<IpAddr, Relay>,

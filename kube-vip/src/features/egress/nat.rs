@@ -50,7 +50,7 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
         // The entry rule is added with the first Pod, so that a table without Pods gets none.
         let is_first_pod = out.declare_chain(ENTRY);
         if is_first_pod {
-            // `UNLESS_EXPIRED` turns the whole table off some time after the agent has stopped.
+            // `UNLESS_EXPIRED` ends the source NAT of new connections some time after the agent has stopped.
             out.add_rule_from_parts(ENTRY, &[&UNLESS_EXPIRED, &[Do(Verdict::Goto(PODS))]]);
         }
         write_pod_chain(out, nat, policy, *address, pod);

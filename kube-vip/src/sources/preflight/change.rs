@@ -48,8 +48,8 @@ fn check_limits(new: &Config, old: &Config) -> anyhow::Result<()> {
         ("frontends", new.limits.frontends, old.limits.frontends),
         ("backends", new.limits.backends, old.limits.backends),
     ] {
-        // A configuration's limit is twice the number of entries that it has, to leave room for growth. The old eBPF
-        // maps suffice if those entries fit.
+        // A limit is at least twice the number of entries, because old and new ones coexist during an update. So half
+        // the new limit is an upper bound on the entries, and the old eBPF maps suffice if that fits.
         let entries = new_limit / 2;
         anyhow::ensure!(
             entries <= allocated,

@@ -227,7 +227,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Records the affinity sessions of half-open UDP flows, whose client has sent only one datagram.
+    /// Records the affinity sessions of half-open UDP flows, whose client has usually sent only one datagram.
     ///
     /// Some clients, such as DNS resolvers, take a new port for each request. All their flows stay half-open, so their
     /// sessions would otherwise never be recorded.
@@ -387,8 +387,8 @@ impl SessionTable {
 
     /// Removes the expired `candidates`, and limits the number of new clients among the rest.
     ///
-    /// All candidates are affinity sessions of half-open UDP flows. Such a flow is a single datagram, whose source may
-    /// be forged. New clients are therefore admitted only until there are [`MAX_SESSIONS_FOR_DATAGRAMS`] sessions.
+    /// All candidates are affinity sessions of half-open UDP flows. Such a flow may be a single datagram with a forged
+    /// source. New clients are therefore admitted only until there are [`MAX_SESSIONS_FOR_DATAGRAMS`] sessions.
     fn limit_half_open_sessions(&self, candidates: &mut Vec<Session>, now: u32) {
         let room = MAX_SESSIONS_FOR_DATAGRAMS.saturating_sub(self.count());
         let mut admitted_clients = HashSet::new();

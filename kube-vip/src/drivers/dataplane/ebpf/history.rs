@@ -87,7 +87,7 @@ impl PreviousTable {
         let all_hosts = current_hosts.chain(self.previous_hosts());
 
         // A slot has room for its own host and `DEPTH` previous ones. A host that does not fit is left out. Its flows
-        // are still found, because each host reports its connections to its peers.
+        // are then found only through its reports, which it sends if flow replication is on.
         let max_hosts = 1 + DEPTH;
         let mut hosts = Vec::new();
 

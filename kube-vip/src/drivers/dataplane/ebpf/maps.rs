@@ -196,7 +196,7 @@ impl Maps {
             frontends: take_typed(programs, "FRONTENDS")?,
             source_ranges: take_typed(programs, "SOURCE_RANGES")?,
             // `TABLE` is the template for Maglev tables. `TABLES` holds those of the default size, and `TABLES_SIZED`
-            // all others.
+            // the others, unless they are in the pool.
             table: take_untyped(programs, "TABLE")?,
             tables: take_untyped(programs, "TABLES")?,
             tables_sized: take_untyped(programs, "TABLES_SIZED")?,

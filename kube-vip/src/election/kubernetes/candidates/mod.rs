@@ -420,7 +420,8 @@ impl Candidates {
     /// Decides for each Service Lease whether this host takes, waits for or leaves it (its participation), and tells
     /// its candidate.
     fn assign_leases(&mut self) {
-        // No Lease is left to a peer that is silent or has lost the API server.
+        // A node of last resort, such as a cordoned one, leaves no Lease to a peer that is silent or has lost the API
+        // server.
         let unfit = self.unfit_peers();
         if let Some(rebalancer) = &mut self.assignment.rebalancer {
             rebalancer.unfit_peers = unfit;

@@ -377,8 +377,8 @@ impl Node {
         let features = Arc::make_mut(&mut config.features);
         features.preferred_node.clone_from(&self.manager.preferred_node);
         features.node_labels = Arc::new(node_labels);
-        // Tell the optional features whether another load balancer uses our default Lease for Services or for
-        // allocating addresses. `data` stores one value of each type.
+        // Record whether another load balancer uses our default Lease for Services or for allocating addresses. The
+        // election reads this from `data`, which stores one value of each type.
         features.data.set(self.taken_leases);
 
         let device = self.device.as_ref();
@@ -410,7 +410,7 @@ impl Node {
 
         if let Some((services, _)) = snapshot.services {
             let last_owned = self.last_owned.get_or_init(|| self.owned_addresses(services));
-            // `data` stores one value of each type, for the optional features to read.
+            // The planner reads this from `data`, which stores one value of each type.
             Arc::make_mut(&mut config.features).data.set(last_owned.clone());
         }
     }

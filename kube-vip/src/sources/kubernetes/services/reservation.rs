@@ -244,7 +244,7 @@ impl<'a> Builder<'a, '_> {
                 ports::balancer((name, service), port, vec![*vip], slices, source_ranges);
             // No Maglev table is built, so ignore a larger size that the Service may ask for.
             balancer.table_size = TABLE_SIZE;
-            // A draining Service takes no new clients. `Refuse` makes the port count as having no backend.
+            // A draining Service takes no new clients. With `Refuse`, a port without endpoints justifies no route.
             if self.draining.contains(name) {
                 balancer.all_down = AllDown::Refuse;
             }

@@ -118,7 +118,6 @@ impl MapSync {
     ) -> Result<Vec<Entries>, SyncError> {
         self.affinities.configure_frontends(delta, specs);
 
-        // Scan the flow maps first, so that the entries cover the most recent clients too.
         let sessions = &self.affinities.sessions;
 
         // `look` scans the flow maps, so that the entries cover the most recent clients too.

@@ -786,7 +786,7 @@ impl MapSync {
         flag_if(CLIENT_AFFINITY, frontend.affinity == Affinity::ClientIp)
             | flag_if(AWAITS_BACKEND, has_no_serving_backend && frontend.awaits_backend())
             | flag_if(HAS_SPARE_BACKEND, has_spare_backend)
-            // Despite its name, this flag only means that unknown packets pass to the kernel.
+            // Unknown packets pass to the kernel. Despite its name, this flag also marks a port left to the proxy.
             | flag_if(HOST_ADDRESS, is_shared_with_host)
             // Source NAT uses the node's address instead of the VIP.
             | flag_if(FROM_NODE, frontend.from_node)
