@@ -48,7 +48,7 @@ impl LastClaim {
 }
 
 /// Creates the check that runs before this host bootstraps a new quorum: it probes the primary interface for a host
-/// that already answers for a VIP.
+/// that already answers for a VIP. The eBPF programs may intercept that answer, and it then appears in `last_claim`.
 ///
 /// The check returns a reason not to bootstrap, or `None`. A failure to probe is such a reason.
 pub(super) fn for_config(config: &Config, last_claim: &LastClaim) -> BootstrapProbe {

@@ -112,7 +112,8 @@ impl Carrier {
         self.handover.as_ref().is_some_and(|handover| handover.start <= now)
     }
 
-    /// Delays a handover that is due, because no other host has the link either.
+    /// Postpones the release of a Lease that has lost one of its links here. Call this while the other hosts have lost
+    /// a link too, so that none of them would be a better owner.
     pub(super) fn postpone_handover(&mut self, now: Instant) {
         if let Some(handover) = &mut self.handover {
             handover.start = handover.start.max(now + HANDOVER_TIME);
@@ -129,7 +130,8 @@ impl Carrier {
     ) -> bool {
         let had_carrier = std::mem::replace(&mut self.was_up, is_up);
         if is_up {
-            // A standby that regains its carrier first waits for the owner, which may have lost it too.
+            // If the outage began while another host owned the VIPs, that owner may have lost its carrier too. Give it
+            // `standby_delay` to recover before this host competes again.
             let ended_outage = self.outage.take();
             if ended_outage.is_some_and(|outage| outage.was_standby) {
                 self.standby_delay_end = Some(now + self.standby_delay);
@@ -137,8 +139,8 @@ impl Carrier {
             return self.standby_delay_end.is_none_or(|time| time <= now);
         }
 
-        // Record the start of an outage, unless one is under way. A link that was never up gets no grace period, and
-        // its first carrier is not treated as a standby's return.
+        // Record the start of an outage, unless one is under way. A link that was never up gets no grace period, and no
+        // standby delay when it comes up.
         let grace = if had_carrier { self.grace_period() } else { Duration::ZERO };
         let was_standby = had_carrier && has_other_owner;
         let outage = *self.outage.get_or_insert(Outage { since: now, grace, was_standby });
@@ -148,8 +150,8 @@ impl Carrier {
             return true;
         }
 
-        // The policy may let a host without a carrier own the VIPs that no other host has taken. The other hosts first
-        // get `NO_CARRIER_DELAY` to take them.
+        // The policy (`vip_allow_interface_not_up`) may let a host without a carrier own the VIPs that no other host
+        // has taken. The other hosts first get `NO_CARRIER_DELAY` to take them.
         let takes_unowned_vips = self.policy.alone;
         let may_own_without_carrier = takes_unowned_vips && !has_other_owner;
         may_own_without_carrier && downtime >= outage.grace + NO_CARRIER_DELAY
@@ -157,7 +159,8 @@ impl Carrier {
 
     /// For how long a loss of carrier is tolerated.
     fn grace_period(&self) -> Duration {
-        self.policy.patience.max(self.min_grace_period)
+        let configured_grace_period = self.policy.patience;
+        configured_grace_period.max(self.min_grace_period)
     }
 
     /// The time until the next timer expires that may change whether this host may own VIPs; `None` if none is running.

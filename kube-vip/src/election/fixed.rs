@@ -50,6 +50,7 @@ impl Election for Fixed {
         self.owned.borrow().renew(&self.fence);
     }
 
+    /// Returns this host's role for each VIP: owner of all of them, or of none.
     fn standings(&self, config: &Config) -> VipRoles {
         let role = if is_owner(config) {
             VipRole::Owner { epoch: EPOCH }
@@ -59,6 +60,8 @@ impl Election for Fixed {
         config.vips.addresses().map(|vip| (*vip, role)).collect()
     }
 
+    /// Reports only the epoch of a VIP's first owner. An epoch numbers the successive owners, and static ownership has
+    /// only one.
     fn summary(&self) -> Summary {
         Summary { first_epoch: EPOCH, ..Summary::default() }
     }
@@ -75,20 +78,21 @@ impl Election for Fixed {
 struct Owned {
     vips: Vec<IpAddr>,
     /// Ownership never expires.
-    forever: bool,
+    never_expires: bool,
 }
 
 impl Owned {
     fn new(config: &Config) -> Self {
         let vips =
             if is_owner(config) { config.vips.addresses().copied().collect() } else { Vec::new() };
-        Self { vips, forever: config.single_node }
+        // A single node has no other host to take over, so its ownership needs no deadline.
+        Self { vips, never_expires: config.single_node }
     }
 
     /// Tells the kernel that this host owns each VIP for another [`TERM`], or for ever on a single node.
     fn renew(&self, fence: &Fence) {
         let end = boot_time() + TERM.as_nanos() as u64;
-        let term = Term { epoch: EPOCH, until: if self.forever { u64::MAX } else { end } };
+        let term = Term { epoch: EPOCH, until: if self.never_expires { u64::MAX } else { end } };
         for vip in &self.vips {
             if let Err(error) = fence.offer(vip, term) {
                 error!(%error, %vip, "failed to renew VIP ownership");

@@ -35,7 +35,8 @@ pub trait Election: Send + Sync {
     /// The election state that is common to all VIPs.
     fn summary(&self) -> Summary;
 
-    /// Whether this host holds a Lease, even one without VIPs. `None` is the main one, or a quorum's leadership.
+    /// Whether this host holds the given Lease, even if that has no VIPs. Pass `None` to ask about the main Lease. With
+    /// a quorum, the answer is whether this host is the Raft leader.
     fn holds(&self, _lease: Option<&LeaseName>) -> bool {
         false
     }

@@ -49,7 +49,7 @@ impl LocalServer {
         situation: Situation<'_>,
         now: Instant,
     ) -> Participation {
-        // The server counts as up until enough probes have completed for a reliable (`sure`) result.
+        // The server counts as up until enough probes have completed for a conclusive result, which `sure` marks.
         let known_health = situation.health.filter(|health| health.sure);
         let is_presumed_up = known_health.is_none_or(|health| health.up);
         if is_presumed_up {
@@ -59,7 +59,7 @@ impl LocalServer {
             return Participation::Takes;
         }
 
-        // Track since when another node has had a healthy server.
+        // Track since when another node has had a healthy server. `None` means that this is unknown.
         if situation.has_better_peer == Some(true) {
             self.better_peer_since.get_or_insert(now);
         } else {
@@ -73,7 +73,7 @@ impl LocalServer {
             if self.awaits_better_peer(situation, now) {
                 return Participation::Takes;
             }
-            // A handover helps no client unless some agent reaches an API server.
+            // Release only if some agent reaches an API server. Otherwise clients would gain nothing.
             if situation.reaches_api {
                 self.released_at = Some(now);
             }

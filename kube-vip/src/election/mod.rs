@@ -18,7 +18,7 @@ pub mod vrrp;
 mod watchdog;
 
 pub use interface::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
-pub(crate) use secret::protection;
+pub(crate) use secret::load_credentials as protection;
 pub(crate) use watchdog::STALL_TIMEOUT;
 
 #[deprecated = "renamed to `LoopIteration`"]

@@ -51,7 +51,7 @@ pub struct Member {
     node: Option<Arc<Node>>,
     /// The node's status. While `node` is `None`, this is its last status.
     status: watch::Receiver<node::NodeStatus>,
-    applied: watch::Receiver<Applied>,
+    replicated_state: watch::Receiver<Applied>,
     admin_client: watch::Sender<Option<AdminClient>>,
     messenger: watch::Sender<Option<Messenger>>,
     message_handler: Option<Arc<dyn Receiver>>,
@@ -69,7 +69,7 @@ pub struct Member {
     /// Time of the last attempt to restart the node.
     restarted_at: Instant,
     /// Members missing from peer discovery; `None` with a static peer list.
-    absences: Option<Absences>,
+    missing_members: Option<Absences>,
     /// The last foreign claim to a VIP, for the bootstrap probe.
     last_claim: LastClaim,
 }
@@ -98,7 +98,7 @@ impl Member {
 
         // Get the node's channels: its status, the replicated state, admin commands, and messages to peers.
         let status = node.standing();
-        let applied = node.applied();
+        let replicated_state = node.applied();
         let admin_client = watch::Sender::new(Some(node.orders()));
         let messenger = watch::Sender::new(Some(node.post()));
         let eligible = watch::Sender::new(false);
@@ -111,7 +111,7 @@ impl Member {
             fence,
             node: Some(node),
             status,
-            applied,
+            replicated_state,
             admin_client,
             messenger,
             message_handler: None,
@@ -122,7 +122,7 @@ impl Member {
             watchdog,
             has_undecided_checks: false,
             restarted_at: Instant::now(),
-            absences: discovers_peers.then(Absences::default),
+            missing_members: discovers_peers.then(Absences::default),
             last_claim,
         })
     }
@@ -137,10 +137,10 @@ impl Member {
         if !self.status.borrow().agreeing {
             return None;
         }
-        Some(self.applied.borrow().cluster.unready.clone())
+        Some(self.replicated_state.borrow().cluster.unready.clone())
     }
 
-    /// Reports the local health check results to the leader.
+    /// Reports the local health check results to the leader. The Raft node calls them its "sights".
     pub fn report_health(&mut self, results: &BTreeMap<String, CheckResult>) {
         self.has_undecided_checks = results.values().any(|result| *result == CheckResult::Unsure);
         if let Some(node) = &self.node {
@@ -153,7 +153,8 @@ impl Member {
         self.has_undecided_checks
     }
 
-    /// Watches the handle for sending application messages to peers.
+    /// Returns a watch of the [`Messenger`], which sends application messages to peers. The value is `None` while the
+    /// Raft node is not running.
     pub fn post(&self) -> watch::Receiver<Option<Messenger>> {
         self.messenger.subscribe()
     }
@@ -166,9 +167,9 @@ impl Member {
         self.message_handler = Some(receiver);
     }
 
-    /// The hosts that are members of the quorum but that the configuration does not list, sorted by their IDs.
+    /// The quorum members that the configuration does not name as peers, sorted by their IDs.
     pub fn unnamed(&self, config: &Config) -> Vec<Peer> {
-        let applied = self.applied.borrow();
+        let applied = self.replicated_state.borrow();
 
         let mut unconfigured = Vec::new();
         for host in applied.cluster.hosts.values() {
@@ -189,21 +190,25 @@ impl Member {
 
     /// Whether a host only votes.
     pub fn is_witness(&self, id: &str) -> bool {
-        self.applied.borrow().cluster.hosts.values().any(|host| host.witness && host.name == id)
+        self.replicated_state
+            .borrow()
+            .cluster
+            .hosts
+            .values()
+            .any(|host| host.witness && host.name == id)
     }
 
-    /// Watches the handle for admin commands.
+    /// Returns a watch of the [`AdminClient`], which submits admin commands to the quorum. The value is `None` while
+    /// the Raft node is not running.
     pub fn orders(&self) -> watch::Receiver<Option<AdminClient>> {
         self.admin_client.subscribe()
     }
 
     /// Decides whether this host may create a new cluster, after peer discovery has changed the configuration. It may
     /// only with `start_as_leader`, and once all discovered peers have confirmed that no cluster exists.
-    ///
-    /// The membership needs no change here: discovered peers may join unless they were removed explicitly, and
-    /// [`Self::retire_absent`] removes missing ones.
     fn update_bootstrap(&mut self, before: &Config, config: &Config) {
         if config.start_as_leader {
+            // Keep the current mode, such as the one from startup, until the peers or this setting change.
             let is_unchanged = before.start_as_leader && before.remote_peers == config.remote_peers;
             if is_unchanged {
                 return;
@@ -218,17 +223,19 @@ impl Member {
         }
     }
 
-    /// Tracks which quorum members peer discovery no longer lists, and asks the leader, in the background, to remove
-    /// those that have long been missing. The leader does so only if they are unresponsive.
+    /// Asks the leader, in the background, to remove the quorum members that have long been missing from peer
+    /// discovery. The leader does so only if they are unresponsive.
     fn retire_absent(&mut self, config: &Config) {
-        let discovers_peers = self.absences.is_some();
+        // Missing members are tracked only if peers are discovered.
+        let discovers_peers = self.missing_members.is_some();
         if !discovers_peers {
             return;
         }
 
+        // List the members first, because that borrows all of `self`.
         let missing = self.undiscovered_members(config);
-        let Some(absences) = &mut self.absences else { return };
-        let long_missing = absences.update(&missing, Instant::now());
+        let Some(missing_members) = &mut self.missing_members else { return };
+        let long_missing = missing_members.update(&missing, Instant::now());
         if long_missing.is_empty() {
             return;
         }
@@ -244,7 +251,8 @@ impl Member {
         if config.remote_peers.is_empty() {
             return Vec::new();
         }
-        self.unnamed(config).into_iter().map(|peer| peer.id).collect()
+        let members_not_in_config = self.unnamed(config);
+        members_not_in_config.into_iter().map(|peer| peer.id).collect()
     }
 
     /// Asks the leader, in the background, to admit the peers that `config` adds and to remove those that it drops.
@@ -285,7 +293,8 @@ impl Member {
         VipRole::Follower { owner: None }
     }
 
-    /// Records another host's claim to a VIP.
+    /// Records that another host has claimed a VIP with ARP or NDP. The probe before a bootstrap takes that as a sign
+    /// of an existing cluster.
     pub fn hear(&self, claim: &Claim) {
         self.last_claim.record(claim);
     }
@@ -325,7 +334,8 @@ impl Member {
     /// Connects a restarted Raft node to the rest of the agent: its status, admin commands, peer messages and watchdog.
     fn attach(&mut self, node: Arc<Node>) {
         self.status = node.standing();
-        self.applied = node.applied();
+        self.replicated_state = node.applied();
+        // Other hosts are preferred as owners over a "reserve" host.
         node.set_reserve(self.defers_to_others);
 
         let admin_client = node.orders();
@@ -359,53 +369,67 @@ impl Election for Member {
             node.set_peers(self.settings.peers.clone());
         }
 
-        let discovers_peers = self.absences.is_some();
+        let discovers_peers = self.missing_members.is_some();
         if discovers_peers {
+            // The membership needs no change here: discovered peers may join unless they were removed explicitly, and
+            // `retire_absent` removes missing ones.
             self.update_bootstrap(before, config);
         } else {
             self.submit_peer_changes(before, config);
         }
     }
 
+    /// Returns this host's role for each VIP: owner, or follower of another host.
     fn standings(&self, config: &Config) -> VipRoles {
         let status = self.status.borrow();
-        let applied = self.applied.borrow();
-        config.vips.addresses().map(|vip| (*vip, self.role(vip, &status, &applied))).collect()
+        let replicated_state = self.replicated_state.borrow();
+        config
+            .vips
+            .addresses()
+            .map(|vip| (*vip, self.role(vip, &status, &replicated_state)))
+            .collect()
     }
 
+    /// Whether this host is the Raft leader. A quorum has no Leases, so leadership stands in for any of them.
     fn holds(&self, _lease: Option<&kube_vip_kubernetes::lease::LeaseName>) -> bool {
         self.status.borrow().role == node::Role::Leader
     }
 
     /// The election state that is not specific to one VIP, for planning and for the status.
     fn summary(&self) -> Summary {
+        let owns_any_vip = !self.status.borrow().holding.is_empty();
         Summary {
-            can_hand_over: !self.status.borrow().holding.is_empty(),
+            can_hand_over: owns_any_vip,
             // This field is about the main Kubernetes Lease, which a quorum does not have.
             leads: None,
             first_epoch: 1,
+            // All hosts derive the seed of their load balancing tables from the shared secret.
             seed: self.settings.protection.keyring().map(Keyring::seed),
             // Warns if other users can read the secret file.
             notice: self.secret.exposure_warning(),
+            // The time until a timer for a lost link may change this host's eligibility.
             changes_in: self.carrier.time_until_change(Instant::now()),
         }
     }
 
-    /// Tells the Raft node whether this host may own VIPs. It may only if its uplink allows it, its kernel enforces
-    /// ownership deadlines (`fenced`), and it is not leaving.
+    /// Tells the Raft node whether this host may own VIPs. It may only if the state of its uplink allows that, its
+    /// kernel enforces ownership deadlines, and it is not leaving.
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
         // A host without a carrier may be allowed to own VIPs, but only while no other host does.
         let roles = self.standings(config);
         let has_other_owner =
             roles.values().any(|role| matches!(role, VipRole::Follower { owner: Some(_) }));
         let has_carrier = eligibility.has_carrier(&config.interface);
-        let does_uplink_allow =
+        let is_uplink_acceptable =
             self.carrier.update_eligibility(has_carrier, has_other_owner, Instant::now());
 
-        let eligible = does_uplink_allow && eligibility.fenced && !eligibility.leaving;
+        let kernel_enforces_deadlines = eligibility.fenced;
+        let eligible = is_uplink_acceptable && kernel_enforces_deadlines && !eligibility.leaving;
         self.eligible.send_if_modified(|old| std::mem::replace(old, eligible) != eligible);
     }
 
+    /// Makes this host a "reserve", over which other hosts are preferred as owners, while it lacks eBPF (`degraded`) or
+    /// the owner's NAT flows (`catching_up`).
     fn set_priority(&mut self, _config: &Config, priority: Priority<'_>) {
         self.defers_to_others = priority.degraded || priority.catching_up;
         if let Some(node) = &self.node {
@@ -425,7 +449,7 @@ impl Election for Member {
         Box::pin(async {
             let changed = tokio::select! {
                 changed = self.status.changed() => changed,
-                changed = self.applied.changed() => changed,
+                changed = self.replicated_state.changed() => changed,
             };
             if changed.is_err() {
                 std::future::pending::<()>().await;
@@ -464,11 +488,12 @@ fn node_settings(
     quorum: &Quorum,
     last_claim: &LastClaim,
 ) -> anyhow::Result<Settings> {
-    let protection = secret::protection(&quorum.secret)?;
+    let credentials = secret::load_credentials(&quorum.secret)?;
 
     let addresses = config.local_peer.socket_addresses();
     let mut listen = *addresses.first().context("localPeer has no address to listen at")?;
-    if quorum.discovered {
+    let discovers_peers = quorum.discovered;
+    if discovers_peers {
         // Listen on all addresses, because peers may have discovered a different one.
         listen.set_ip(match listen.ip() {
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -485,7 +510,7 @@ fn node_settings(
         witness: quorum.witness,
         peers: config.remote_peers.iter().map(node_peer).collect(),
         vips: elected_vips(config),
-        protection,
+        protection: credentials,
         timing: quorum.timing,
         // A host that is told to lead creates a cluster if no reachable peer has one.
         bootstrap: if config.start_as_leader { Bootstrap::Told } else { Bootstrap::Never },
@@ -512,8 +537,8 @@ fn peer_difference(config: &Config, other: &Config) -> impl Iterator<Item = Stri
     ids.filter(|id| other.remote_peers.iter().all(|peer| peer.id != *id))
 }
 
-/// Spawns the task that tells `node` whether this host may own VIPs, and overrides that while the main loop has no
-/// `heartbeat`.
+/// Spawns the task that tells the Raft `node` whether this host may own VIPs. The task passes `eligible` on, but
+/// reports `false` while the main loop has no recent `heartbeat`.
 fn spawn_watchdog(
     node: &Arc<Node>,
     eligible: watch::Receiver<bool>,
@@ -570,5 +595,5 @@ fn node_peer(peer: &Peer) -> node::Peer {
 /// # Errors
 /// The secret is missing or invalid.
 pub fn check(quorum: &Quorum) -> anyhow::Result<()> {
-    secret::protection(&quorum.secret).map(drop)
+    secret::load_credentials(&quorum.secret).map(drop)
 }

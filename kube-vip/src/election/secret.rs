@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// The secret is missing or invalid.
-pub(crate) fn protection(source: &SecretSource) -> anyhow::Result<Protection> {
+pub(crate) fn load_credentials(source: &SecretSource) -> anyhow::Result<Protection> {
     match source {
         SecretSource::Insecure => Ok(Protection::Insecure),
         source => Ok(Protection::Secret(read(source)?.into())),
@@ -37,6 +37,7 @@ fn read(source: &SecretSource) -> anyhow::Result<Secrets> {
     match source {
         SecretSource::Text(secrets) => Ok(secrets.clone()),
         SecretSource::File(path) => read_path(path),
+        // `load_credentials` handles `Insecure` itself, without calling this function.
         SecretSource::Environment | SecretSource::Insecure => match std::env::var(VARIABLE) {
             Ok(text) if !text.is_empty() => text.parse().context(VARIABLE),
             _ => Err(anyhow!(
@@ -206,7 +207,7 @@ mod tests {
         let [old, new] = [(); 2].map(|()| Secret::random().unwrap().text());
         fs::write(&path, &old).unwrap();
         let source = SecretSource::File(path.clone());
-        let protection = protection(&source).unwrap();
+        let protection = load_credentials(&source).unwrap();
         let keyring = protection.keyring().unwrap().clone();
         let watcher = SecretWatcher::new(&source, &protection);
         assert!(watcher.exposure_warning().is_some(), "mode 0644 in /tmp");

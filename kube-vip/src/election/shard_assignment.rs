@@ -57,19 +57,21 @@ fn target_hosts_without<'a>(
     target_hosts(&others, leases)
 }
 
-/// Decides whether `host` takes, waits for or leaves the Lease of a single Service. Among the `eligible` hosts, those
-/// in `pod_nodes`, which have the Service's Pods, are preferred.
+/// Decides whether `host` competes for the Lease of a single Service, given its name and holder. If it should not, it
+/// releases a Lease that it holds, and otherwise gives others a head start.
+///
+/// Among the `eligible` hosts, those in `pod_nodes`, which have the Service's Pods, are preferred.
 pub(super) fn service_lease_participation<'a>(
     host: &str,
     eligible: &BTreeSet<&'a str>,
     (lease, holder): Held<'a>,
     pod_nodes: Option<&BTreeSet<String>>,
 ) -> Participation {
-    // The holder leaves the Lease only if another host is better suited.
+    // The holder releases the Lease if it is not eligible, or if it has no Pod while an eligible host has one.
     if holder == Some(host) {
-        let meets_pod_preference =
-            has_pod(pod_nodes, host) || !eligible.iter().any(|other| has_pod(pod_nodes, other));
-        let is_suited = meets_pod_preference && eligible.contains(host);
+        let should_yield_to_pod =
+            !has_pod(pod_nodes, host) && eligible.iter().any(|other| has_pod(pod_nodes, other));
+        let is_suited = !should_yield_to_pod && eligible.contains(host);
         // If no host is eligible, a release would leave the Lease without a holder.
         let should_compete = is_suited || eligible.is_empty();
         return participation(host, holder, should_compete);

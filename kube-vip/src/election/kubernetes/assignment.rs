@@ -59,8 +59,9 @@ impl Assignment {
         participations
     }
 
-    /// What `host` must do with the Lease of a single Service or pool, whatever the rebalancer has decided. `None` if
-    /// that decision stands. `holder` returns a Lease's current holder.
+    /// Overrides the rebalancer's decision for the Lease of a single Service or pool: `host` must compete for it
+    /// (`Takes`), or must stay out of its election (`Leaves`). Returns `None` if there is no override. `holder` returns
+    /// a Lease's current holder.
     fn forced_participation(
         &self,
         host: &str,
@@ -74,8 +75,8 @@ impl Assignment {
             return Some(Participation::Leaves);
         }
 
-        // If an edit has just moved addresses to this Lease, it is reserved for the node that already has them. The
-        // other nodes stay out until that node holds it.
+        // If a configuration change has just moved addresses to this Lease, the Lease is reserved for the node that
+        // already has them. The other nodes stay out until that node holds it.
         let reserved_for = self.reserved_for(lease, constraints)?;
         if reserved_for == host {
             Some(Participation::Takes)
@@ -86,8 +87,8 @@ impl Assignment {
         }
     }
 
-    /// Keeps the Leases that this host would leave only for better placement, if moving them would end connections.
-    /// `store` maps a Lease's name to the key under which that cost is recorded.
+    /// Cancels each planned release of a Lease that is optional and may end connections. `store` maps a Lease's name to
+    /// the key under which the cost of a move is recorded.
     fn cancel_costly_moves(
         &self,
         store: &ElectionStore,
@@ -97,7 +98,7 @@ impl Assignment {
             let is_optional_move =
                 *participation == Participation::Leaves && self.is_move_optional(lease);
             if is_optional_move && self.move_may_end_connections(&store.key(lease.clone())) {
-                // A holder that `Takes` its Lease keeps it.
+                // `Takes` means competing for the Lease, so a holder keeps it.
                 *participation = Participation::Takes;
             }
         }
@@ -118,13 +119,17 @@ impl Assignment {
 
     /// Whether a move of the Lease may end connections.
     pub(super) fn move_may_end_connections(&self, lease: &LeaseKey) -> bool {
+        // `costs` lists the Leases with connections that exist only on the owner. Until it is known, any may have some.
         self.costs.as_ref().is_none_or(|costs| costs.contains_key(lease))
     }
 
     /// Whether `node` may hold a Lease: the Lease's node rules admit it, and it has a Pod if one is required.
     fn is_eligible(&self, node: &str, constraints: &NodeConstraints) -> bool {
+        // Judge `node` as if it were the holder, whose Pod may count even while it is terminating.
         let pods = constraints.pod_nodes(&self.placement, Some(node));
-        constraints.score(node).is_some() && pods.is_none_or(|pods| !pods.excludes(node))
+        let is_admitted_by_rules = constraints.score(node).is_some();
+        let lacks_required_pod = pods.is_some_and(|pods| pods.excludes(node));
+        is_admitted_by_rules && !lacks_required_pod
     }
 
     /// The node for which `lease` is briefly reserved. When an edit moves addresses to another Lease, their owner gets
@@ -147,6 +152,7 @@ impl Assignment {
     /// Whether it is known that no move of a Lease would end a Service's connections.
     fn do_connections_survive_moves(&self) -> bool {
         let Some(costs) = &self.costs else { return false };
+        // Each entry names what a move would disconnect: either a Service's port or the control plane.
         costs.values().all(|cost| *cost == MoveCost::ControlPlane)
     }
 }

@@ -26,6 +26,13 @@ pub struct Candidacy {
     pub registry: Option<RegistrySettings>,
 }
 
+impl Candidacy {
+    /// The election backend, with the settings of the main Lease.
+    pub(super) fn store(&self) -> &ElectionStore {
+        &self.by
+    }
+}
+
 /// Election settings for Service addresses.
 #[derive(Clone)]
 pub struct ServiceElection {
@@ -83,7 +90,8 @@ impl ElectionStore {
                     settings.annotations.clear();
                 }
 
-                // The first of several shards publishes their number, so that nodes with another number notice.
+                // The first of several shards publishes the shard count (`number`), so that nodes with another count
+                // notice.
                 let shard_count = match shards {
                     Some(shards) if shards.number > 1 && shards.first == settings.lease => {
                         Some(shards.number)
@@ -94,11 +102,12 @@ impl ElectionStore {
 
                 let is_one_of_many = lease.is_some() || shard_count.is_some();
                 if is_one_of_many {
-                    // To limit the API load, the Leases share one watch (`many`), and renew only three times per
-                    // deadline.
+                    // To limit the API load, the Leases share one watch (the field `many`), and renew only three times
+                    // per renew deadline.
                     settings.many = Some(shared_watch.clone());
                     let timing = &mut settings.timing;
-                    timing.retry = timing.retry.max(timing.renew / 3);
+                    let renew_deadline = timing.renew;
+                    timing.retry = timing.retry.max(renew_deadline / 3);
                 }
             }
             Self::Etcd { settings, .. } => {

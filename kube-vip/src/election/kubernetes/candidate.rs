@@ -25,7 +25,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Candidate {
     node: String,
     elector: Arc<Elector>,
-    standing: watch::Receiver<lease::Standing>,
+    lease_status: watch::Receiver<lease::Standing>,
     writer: Arc<OwnershipWriter>,
     tenure: watch::Receiver<Tenure>,
     eligible: watch::Sender<bool>,
@@ -46,30 +46,32 @@ pub(super) struct ShardGuard {
 
 /// A shard may be held only while the first shard advertises this shard count.
 pub(super) struct RequiredCount {
-    pub(super) number: u32,
-    pub(super) first_shard: watch::Receiver<Option<ShardCount>>,
+    /// This host's number of shards.
+    pub(super) own: u32,
+    /// Watches the number that the first shard advertises.
+    pub(super) advertised: watch::Receiver<Option<ShardCount>>,
 }
 
 impl ShardGuard {
-    /// Spawns the tasks that keep this host from owning an address together with a node that spreads the addresses over
-    /// a different number of Leases, or shards (`svc_leases`).
+    /// Spawns the tasks that prevent two owners of an address when nodes disagree about `svc_leases`, the number of
+    /// Leases (shards) over which the addresses are spread.
     ///
-    /// The first task checks for such nodes after each acquisition. The second keeps this host out of the election
-    /// while the first shard advertises a different number.
+    /// The first task checks for such a disagreement after each acquisition. The second keeps this host out of the
+    /// election while the first shard advertises a different number.
     fn spawn_tasks(
         self,
         writer: &Arc<OwnershipWriter>,
         elector: &Arc<Elector>,
-        is_in_group: bool,
+        elects_without_api: bool,
     ) -> Vec<JoinHandle<()>> {
         let mut tasks = vec![tokio::spawn(enable_vips_when_safe(Arc::clone(writer), self.checker))];
 
         // The first shard has no required count, because it is the one that advertises the number.
         if let Some(required) = self.required_count {
-            // The advertised number is not known yet. A host in a group of agents competes anyway, because the group
-            // must work while the API server is down.
-            elector.set_barred(!is_in_group);
-            let enforcer = enforce_shard_count(Arc::clone(elector), required, is_in_group);
+            // The advertised number is not known yet, so stay out of the election. A host that must be able to elect
+            // while the API server is down competes anyway.
+            elector.set_barred(!elects_without_api);
+            let enforcer = enforce_shard_count(Arc::clone(elector), required, elects_without_api);
             tasks.push(tokio::spawn(enforcer));
         }
         tasks
@@ -77,11 +79,11 @@ impl ShardGuard {
 }
 
 impl Candidate {
-    /// Starts campaigning for the Lease in `store`. `writer` passes the ownership to the kernel. `group` connects the
-    /// election to the other agents.
+    /// Starts campaigning for the Lease in `store`. `writer` passes the ownership to the kernel. `carrier` tracks the
+    /// link state of the Lease's interfaces. `group` connects the election to the other agents.
     ///
-    /// `guard` is set for a Lease that is a shard of the Service addresses. It keeps this host from owning an address
-    /// together with a node that uses a different number of shards (`svc_leases`).
+    /// `guard` is set if the Lease is one of the shards over which Service addresses are spread. It prevents two owners
+    /// of an address when nodes disagree about the number of shards (`svc_leases`).
     pub(super) fn start(
         store: ElectionStore,
         writer: OwnershipWriter,
@@ -111,12 +113,12 @@ impl Candidate {
             tasks.extend(guard.spawn_tasks(&writer, &elector, group.is_some()));
         }
 
-        // Watch who holds the Lease (`standing`), and whether this host may answer for its VIPs (`tenure`).
-        let standing = elector.standing();
+        let lease_status = elector.standing();
+        // A tenure is one uninterrupted period as the holder. It records whether the VIPs are enabled yet.
         let tenure = writer.tenure.subscribe();
         Self {
             node,
-            standing,
+            lease_status,
             elector,
             writer,
             tenure,
@@ -129,7 +131,7 @@ impl Candidate {
 
     /// This host's role for the Lease's VIPs: their owner, or a follower with the owner's name if that is known.
     pub(super) fn role(&self) -> VipRole {
-        match &*self.standing.borrow() {
+        match &*self.lease_status.borrow() {
             // This host holds the Lease, but may not answer for its VIPs yet.
             lease::Standing::Owner { .. } if !self.tenure.borrow().are_vips_enabled => {
                 VipRole::Follower { owner: None }
@@ -151,7 +153,7 @@ impl Candidate {
         }
 
         match role {
-            // This host has lost the Lease since `role` was read.
+            // The election runs concurrently: this host was the owner at the first read, but no longer is.
             VipRole::Owner { .. } => None,
             VipRole::Follower { owner } => owner.map(|owner| owner.to_string()),
         }
@@ -169,18 +171,19 @@ impl Candidate {
     }
 
     pub(super) fn owns(&self) -> bool {
-        matches!(*self.standing.borrow(), lease::Standing::Owner { .. })
+        matches!(*self.lease_status.borrow(), lease::Standing::Owner { .. })
     }
 
+    /// Whether this host holds the Lease and would release it at shutdown, instead of keeping it for a restart.
     pub(super) fn can_hand_over(&self) -> bool {
         self.owns() && self.restart_grace.is_none()
     }
 
-    /// Waits until the Lease's holder has changed, or whether this host may answer for its VIPs. Never returns once the
+    /// Waits until the Lease's status changes, or its VIPs are enabled or disabled (`tenure`). Never returns once the
     /// election has ended.
     pub(super) async fn changed(&mut self) {
         let changed = tokio::select! {
-            changed = self.standing.changed() => changed,
+            changed = self.lease_status.changed() => changed,
             changed = self.tenure.changed() => changed,
         };
         if changed.is_err() {
@@ -194,7 +197,8 @@ impl Candidate {
         }
     }
 
-    /// Ends ownership of all VIPs, and ignores further terms.
+    /// Ends ownership of all VIPs. Also disconnects this election from the address registry, so that a late renewal of
+    /// the Lease claims no Service address.
     pub(super) fn withdraw_all_vips(&self) {
         self.update_vips(CowSet::new());
         self.writer.disconnect();
@@ -214,12 +218,13 @@ impl Candidate {
         self.eligible.send_if_modified(|old| std::mem::replace(old, eligible) != eligible);
     }
 
+    /// Sets whether this host gives other hosts a head start for the Lease. The elector calls such a host a reserve.
     pub(super) fn set_defers_to_others(&self, defers: bool) {
         self.elector.set_reserve(defers);
     }
 
-    pub(super) fn set_participation(&self, part: Participation) {
-        self.elector.set_part(part);
+    pub(super) fn set_participation(&self, participation: Participation) {
+        self.elector.set_part(participation);
     }
 
     /// Stops without releasing the Lease, so that other nodes must wait for it to expire.
@@ -229,7 +234,8 @@ impl Candidate {
         }
     }
 
-    /// Stops campaigning and releases the Lease. If a restart is expected, the Lease is kept for that long instead.
+    /// Stops campaigning and releases the Lease. If a restart is expected, it keeps the Lease for `restart_grace`
+    /// instead.
     pub(super) async fn stop(self) {
         for task in self.tasks {
             task.abort();
@@ -241,16 +247,16 @@ impl Candidate {
             return;
         };
         match self.restart_grace {
-            Some(time) => elector.stop_for_restart(time).await,
+            Some(grace) => elector.stop_for_restart(grace).await,
             None => elector.stop().await,
         }
     }
 }
 
-/// Starts the task that stands for election in `store`. It reports each ownership deadline to `writer`.
+/// Starts the task that campaigns ("stands") for the Lease in `store`.
 ///
-/// With Kubernetes, it also reports each new version of the Lease. A `group` of agents then lets the election continue
-/// while the API server is down.
+/// `writer` has two roles. As the fence, it receives each ownership deadline. With Kubernetes, it also observes each
+/// new version of the Lease, and a `group` of agents lets the election continue while the API server is down.
 fn start_elector(
     store: ElectionStore,
     writer: &Arc<OwnershipWriter>,
@@ -266,15 +272,16 @@ fn start_elector(
     }
 }
 
-/// Each time this host acquires a shard's Lease, waits until no node with another number of shards (`svc_leases`) holds
-/// one, and then lets the kernel answer for the VIPs. Both nodes could otherwise own the same address.
+/// Enables the VIPs each time this host acquires a shard's Lease, but only after a check for conflicts. A conflict is a
+/// Lease holder with another number of shards (`svc_leases`), which could own the same addresses.
 async fn enable_vips_when_safe(writer: Arc<OwnershipWriter>, mut checker: ShardChecker) {
     let mut tenures = writer.tenure.subscribe();
     let mut last_conflict = None;
 
     // A tenure is an uninterrupted period in which this host holds the Lease.
     while let Some(tenure_number) = wait_for_unchecked_tenure(&mut tenures).await {
-        let conflict = match checker.look().await {
+        let conflict_check = checker.look().await;
+        let conflict = match conflict_check {
             Ok(conflict) => conflict,
             Err(error) => Some(format!("API request failed: {error}")),
         };
@@ -307,25 +314,25 @@ async fn wait_for_unchecked_tenure(tenures: &mut watch::Receiver<Tenure>) -> Opt
     Some(tenure.number)
 }
 
-/// Keeps this host from competing for a shard's Lease while the first shard advertises another number of shards
-/// (`svc_leases`) than this host has.
+/// Bars this host from a shard's election while its own number of shards (`svc_leases`) differs from the number that
+/// the first shard advertises.
 ///
-/// While the advertised number is unknown, this host is barred too. The exception is a host in a group of agents, which
-/// must keep electing while the API server is down. Two safeguards remain for it: the registry gives each address to
-/// one Lease only, and each acquisition through the API server is checked for conflicting holders.
+/// While the advertised number is unknown, this host is barred too, unless it must be able to elect without the API
+/// server. Two safeguards remain in that case. Nodes record each address under only one Lease, in the address registry.
+/// And each acquisition through the API server is checked for conflicting holders.
 async fn enforce_shard_count(
     elector: Arc<Elector>,
     mut required: RequiredCount,
-    is_in_group: bool,
+    elects_without_api: bool,
 ) {
     loop {
-        let is_barred = match &*required.first_shard.borrow_and_update() {
-            Some(advertised) => advertised.number != required.number,
-            None => !is_in_group,
+        let is_barred = match &*required.advertised.borrow_and_update() {
+            Some(advertised) => advertised.number != required.own,
+            None => !elects_without_api,
         };
         elector.set_barred(is_barred);
 
-        if required.first_shard.changed().await.is_err() {
+        if required.advertised.changed().await.is_err() {
             return;
         }
     }

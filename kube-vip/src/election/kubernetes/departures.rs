@@ -11,33 +11,37 @@ use tokio::time::Instant;
 
 /// The time until which each address waits for its owner.
 #[derive(Default)]
-pub(super) struct Departures(BTreeMap<IpAddr, Instant>);
+pub(super) struct Departures {
+    deadlines: BTreeMap<IpAddr, Instant>,
+}
 
 impl Departures {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.deadlines.is_empty()
     }
 
     pub(super) fn addresses(&self) -> BTreeSet<IpAddr> {
-        self.0.keys().copied().collect()
+        self.deadlines.keys().copied().collect()
     }
 
-    /// A dead owner never removes its claim, so the wait ends at `until` in any case.
+    /// Starts waiting for another agent to give up `address`, which has left the configuration. The wait ends at
+    /// `until` at the latest, because a dead agent never gives it up.
     pub(super) fn add(&mut self, address: IpAddr, until: Instant) {
-        self.0.insert(address, until);
+        self.deadlines.insert(address, until);
     }
 
     pub(super) fn remove(&mut self, address: &IpAddr) {
-        self.0.remove(address);
+        self.deadlines.remove(address);
     }
 
-    /// Forgets the addresses that no other agent claims any more.
+    /// Stops waiting for each removed address whose deadline has passed, or that no other agent claims any more.
     pub(super) fn update(&mut self, claimed_by_others: &BTreeSet<IpAddr>, now: Instant) {
-        self.0.retain(|address, until| now < *until && claimed_by_others.contains(address));
+        self.deadlines.retain(|address, until| now < *until && claimed_by_others.contains(address));
     }
 
+    /// The time until the first wait for a removed address expires; `None` if there is none.
     pub(super) fn time_until_change(&self, now: Instant) -> Option<Duration> {
-        let earliest = self.0.values().min()?;
+        let earliest = self.deadlines.values().min()?;
         Some(earliest.saturating_duration_since(now))
     }
 }

@@ -18,8 +18,10 @@ pub(super) struct LeaseVips {
 }
 
 impl LeaseVips {
-    /// Updates which addresses belong to which Lease, looking only at the VIPs that have changed. With an address
-    /// registry, Service addresses are left out, because it grants them.
+    /// Updates which addresses belong to which Lease, looking only at the VIPs that have changed.
+    ///
+    /// With an address registry, Service addresses are left out. A holder may answer for those only after recording
+    /// them in the registry, so the registry's code enables them in the kernel.
     pub(super) fn configure(&mut self, vips: &Vips, has_registry: bool) {
         for address in self.vips.differences(vips) {
             if let Some(old) = lease_of(&self.vips, address, has_registry) {
@@ -39,10 +41,13 @@ impl LeaseVips {
     }
 }
 
-/// The Lease that an address follows; `None` if it is not elected, or if the registry grants it.
+/// The Lease whose holder may answer for `address` at once. `Some(None)` is the main Lease.
+///
+/// Returns `None` if the address has no elected owner, or if its owner must first record it in the address registry.
 fn lease_of(vips: &Vips, address: &IpAddr, has_registry: bool) -> Option<LeaseKey> {
     let vip = elected_vip(vips, address)?;
-    if has_registry && vip.of_service {
+    let is_service_address = vip.of_service;
+    if has_registry && is_service_address {
         return None;
     }
     Some(vip.lease().cloned())
@@ -104,6 +109,9 @@ struct RoleInputs<'a> {
 
 impl RoleInputs<'_> {
     /// This host's role for an address; `None` if the address has no elected owner.
+    ///
+    /// The address registry is a cluster-wide record of the Service addresses' owners. `grants` has the addresses that
+    /// it has given to this host, with their epochs.
     fn role(&self, address: &IpAddr) -> Option<VipRole> {
         const UNOWNED: VipRole = VipRole::Follower { owner: None };
 
@@ -113,7 +121,8 @@ impl RoleInputs<'_> {
         }
 
         // Holding the Lease is not enough for a Service address; the registry must have granted it too.
-        let needs_grant = self.has_registry && vip.of_service;
+        let is_service_address = vip.of_service;
+        let needs_grant = self.has_registry && is_service_address;
         match self.by_lease.get(&vip.lease()) {
             Some(VipRole::Owner { .. }) if needs_grant => Some(UNOWNED),
             Some(role) => Some(*role),

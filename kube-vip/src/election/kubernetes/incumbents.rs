@@ -52,8 +52,8 @@ impl Incumbents {
     }
 }
 
-/// For each Lease that has gained an address between `before` and `after`, the nodes that have so far owned the
-/// addresses that it has now. `holder` returns the holder of a Lease of `before`.
+/// Finds the Leases that gain an address when the VIPs change from `before` to `after`. For each, returns the nodes
+/// that owned its addresses before the change. `holder` returns the node that holds an old Lease.
 fn previous_owners<'a>(
     before: &Vips,
     after: &'a Vips,
@@ -68,6 +68,7 @@ fn previous_owners<'a>(
     }
 
     for (address, old_vip) in before.iter() {
+        // An address that all nodes announced had no single owner.
         if old_vip.owner != Owner::Everyone
             && let Some(new_lease) = after.lease(address)
             && let Some(owners) = owners_by_lease.get_mut(new_lease)

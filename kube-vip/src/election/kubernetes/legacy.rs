@@ -26,6 +26,7 @@ pub(super) struct LegacyOwners {
     config: watch::Receiver<Config>,
     links: watch::Receiver<Links>,
     group: Option<AgentGroup>,
+    /// Which other hosts have answered for each address, and when.
     probe_history: Incumbents,
     /// The running probe for hosts that have returned.
     background_probe: JoinSet<BTreeMap<IpAddr, Mac>>,
@@ -43,13 +44,14 @@ impl LegacyOwners {
             config,
             links,
             group,
+            // No other host ("incumbent") has answered a probe for an address yet.
             probe_history: Incumbents::default(),
             background_probe: JoinSet::new(),
         }
     }
 
-    /// Whether an agent that ignores the address registry, such as Go kube-vip, may own any Service's address just by
-    /// holding the shared Services Lease.
+    /// Whether the holder of the shared Services Lease must be treated as a possible owner of every Service address.
+    /// That holder may be Go kube-vip, which does not record its addresses in the address registry.
     ///
     /// This is false where another load balancer may hold that Lease indefinitely, for Services that this agent does
     /// not serve.
@@ -57,13 +59,13 @@ impl LegacyOwners {
         let RegistrySettings { rules, services, .. } = &self.settings;
         let serves_classless_services = rules.class.serves(None);
         let serves_all_by_default = rules.namespace.is_none() && serves_classless_services;
-        // Without a Lease per Service, this agent competes for the shared Lease itself.
+        // Without a Lease per Service, the shared Lease is this agent's own election, not that of a rival.
         let has_lease_per_service = rules.elect_each;
         if !has_lease_per_service || !serves_all_by_default {
             return false;
         }
 
-        let is_taken_by_other_balancer = TakenLeases::of(&self.config.borrow()).services;
+        let is_taken_by_other_balancer: bool = TakenLeases::of(&self.config.borrow()).services;
         if is_taken_by_other_balancer {
             return false;
         }
@@ -75,8 +77,10 @@ impl LegacyOwners {
         }
     }
 
-    /// The network segment on which to probe for each address. Addresses that cannot be probed are left out, and so are
-    /// all if conflict detection is off or this host has kube-proxy's IPVS device.
+    /// The network segment on which to probe for each address. Addresses that cannot be probed are left out.
+    ///
+    /// The result is empty if conflict detection is off. It is also empty if kube-proxy runs in IPVS mode, because
+    /// every node may then answer for Service addresses.
     fn network_segments(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Segment> {
         let config = self.config.borrow();
         let links = self.links.borrow();
@@ -114,11 +118,11 @@ impl LegacyOwners {
         owners
     }
 
-    /// Removes from `in_use` each VIP that a kube-vip node has handed over, so that this host need not wait for it.
+    /// Removes from `in_use` each VIP that its last owner has handed over, so that this host need not wait for it.
     ///
-    /// `in_use` maps each VIP to the MAC address that last answered for it, and includes the `silent` VIPs, which no
-    /// longer answer. One of these counts as handed over if that MAC address belongs to its last owner, the node in the
-    /// Service's `vipHost` annotation.
+    /// `in_use` maps each VIP to the MAC address that last answered for it. The `silent` VIPs among them no longer
+    /// answer; each comes with its interface and subnet. A silent VIP counts as handed over if the last answer came
+    /// from the node in its Service's `vipHost` annotation, which kube-vip agents write.
     async fn release_handed_over(
         &mut self,
         silent: &BTreeMap<IpAddr, Segment>,
@@ -161,10 +165,10 @@ fn node_address(config: &Config, node: &str, segment: &Segment) -> Option<IpAddr
 }
 
 impl Legacy for LegacyOwners {
-    /// Pairs each address with the other Leases under which an agent that ignores the address registry, such as Go
-    /// kube-vip, may own it.
+    /// Lists the Leases through which Go kube-vip, in another election mode, could own each of the `addresses`. These
+    /// are the Service's own Lease, unless this agent uses that one too, and possibly the shared Services Lease.
     fn leases(&self, addresses: &BTreeSet<IpAddr>) -> Vec<(IpAddr, LeaseName)> {
-        let shared_covers_all = self.shared_lease_covers_all();
+        let shared_lease_may_own_any = self.shared_lease_covers_all();
         let config = self.config.borrow();
 
         let mut leases = Vec::new();
@@ -174,7 +178,7 @@ impl Legacy for LegacyOwners {
                 if config.vips.lease(address) != Some(&service_lease) {
                     leases.push((*address, service_lease));
                 }
-                if shared_covers_all {
+                if shared_lease_may_own_any {
                     leases.push((*address, self.settings.shared_lease.clone()));
                 }
             }
@@ -182,11 +186,14 @@ impl Legacy for LegacyOwners {
         leases
     }
 
-    /// In a requested takeover, Go's Services get here only after its agents have gone.
+    /// Whether a Lease that one Go kube-vip agent has released may be about to pass to another. That cannot happen if
+    /// the user has requested a takeover, because this agent then serves Go's Services only after all Go agents have
+    /// gone.
     fn may_have_standbys(&self) -> bool {
         self.settings.takeover != Takeover::Requested
     }
 
+    /// Whether another agent may still answer under `lease` without renewing it. `duration` is the Lease's duration.
     fn is_kept(&self, lease: &LeaseName, duration: Duration) -> bool {
         self.group.as_ref().is_some_and(|group| group.is_kept_elsewhere(lease, duration))
     }
@@ -198,29 +205,31 @@ impl Legacy for LegacyOwners {
 
         let now = Instant::now();
         let mut in_use = BTreeMap::new();
-        let mut silent = BTreeMap::new();
+        let mut no_longer_answering = BTreeMap::new();
         for (address, segment) in segments {
             let answer = answers.get(&address).copied();
             // A host that has answered earlier still counts as the user of the address for a while.
             if let Some(mac) = self.probe_history.record_probe(address, answer, now) {
                 in_use.insert(address, mac);
                 if answer.is_none() {
-                    silent.insert(address, segment);
+                    no_longer_answering.insert(address, segment);
                 }
             }
         }
 
-        // Make an exception if the silent host is the kube-vip node that last owned the address: it has handed over.
-        if !silent.is_empty() {
-            self.release_handed_over(&silent, &mut in_use).await;
+        // A host that has stopped answering need not be waited for if it is the cluster node that last owned the
+        // address: it has handed over.
+        if !no_longer_answering.is_empty() {
+            self.release_handed_over(&no_longer_answering, &mut in_use).await;
         }
         in_use.into_iter().map(|(address, mac)| (address, mac.to_string())).collect()
     }
 
-    /// Finds the addresses whose earlier owner has returned: the registry has granted them to this node, but that host
-    /// answers for them again. Each comes with the host's MAC address.
+    /// Finds the addresses that this node has taken over from a silent host, and for which another host answers again.
+    /// Each comes with that host's MAC address. `is_granted` says whether this node owns an address.
     ///
-    /// The results are those of the last background probe. This call also starts the next probe if it is due.
+    /// The results are those of the last background probe. This call also starts the next probe, for the addresses that
+    /// are due for one.
     fn returned(&mut self, is_granted: impl Fn(&IpAddr) -> bool) -> BTreeMap<IpAddr, String> {
         let mut answers = match self.background_probe.try_join_next() {
             Some(Ok(answers)) => answers,
@@ -230,10 +239,10 @@ impl Legacy for LegacyOwners {
 
         let is_probe_running = !self.background_probe.is_empty();
         if !is_probe_running {
-            let mut due = self.probe_history.take_due(Instant::now());
-            due.retain(|address| is_granted(address) && !answers.contains_key(address));
-            if !due.is_empty() {
-                let segments = self.network_segments(&due);
+            let mut due_addresses = self.probe_history.take_due(Instant::now());
+            due_addresses.retain(|address| is_granted(address) && !answers.contains_key(address));
+            if !due_addresses.is_empty() {
+                let segments = self.network_segments(&due_addresses);
                 self.background_probe.spawn(probe_for_other_hosts(segments, self.links.clone()));
             }
         }

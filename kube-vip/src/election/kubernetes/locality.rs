@@ -82,16 +82,20 @@ fn add_local_addresses(dedicated: &mut DedicatedLeases, config: &Config) {
 }
 
 impl NodeConstraints {
-    /// How much a node is preferred; `None` if it is not eligible.
+    /// How much the node rules prefer `node`: the sum of their scores. `None` if any rule excludes it.
     pub(super) fn score(&self, node: &str) -> Option<u32> {
+        // A sum of `Option`s is `None` if any of them is.
         self.rules.iter().map(|rule| rule.score(self.labels.get(node))).sum()
     }
 
-    /// Whether some Node has a higher score, available or not.
+    /// Whether the node rules give some other Node a higher score than `node`. That Node need not be available.
     pub(super) fn prefers_other(&self, node: &str) -> bool {
-        self.labels.keys().any(|other| self.score(other) > self.score(node))
+        let mut node_names = self.labels.keys();
+        node_names.any(|other| self.score(other) > self.score(node))
     }
 
+    /// How long a better node must be available before the holder hands the Lease over: the longest delay that any rule
+    /// asks for. `None` if no rule asks for a failback.
     pub(super) fn failback(&self) -> Option<Duration> {
         self.rules.iter().filter_map(|rule| rule.failback).max()
     }
@@ -134,13 +138,13 @@ impl NodeConstraints {
     }
 }
 
-/// The Service ports at `address` with `externalTrafficPolicy: Local`, which are those without source NAT. A Service
-/// with policy Cluster may share the address, but works on any node.
+/// The Service ports at `address` with `externalTrafficPolicy: Local`. They are recognised by having source NAT turned
+/// off (`NatSource::Nobody`). A Service with policy Cluster may share the address, but works on any node.
 fn ports_with_local_policy(
     placement: &Placement,
     address: IpAddr,
 ) -> impl Iterator<Item = &LoadBalancer> {
-    // The ports are sorted by address, port number and protocol.
+    // The ports are sorted by address, port number and protocol, and TCP is the lowest protocol.
     let lowest_key = (address, 0, Protocol::Tcp);
     let following = placement.ports.starting_at(&lowest_key);
     let at_address = following.take_while(move |((vip, ..), _)| *vip == address);
@@ -149,6 +153,7 @@ fn ports_with_local_policy(
 }
 
 impl PodNodes {
+    /// Whether `node` must not hold the Lease, because the holder needs a local Pod and `node` has none.
     pub(super) fn excludes(&self, node: &str) -> bool {
         self.is_required && !self.nodes.contains(node)
     }

@@ -33,8 +33,8 @@ impl PostponedMoves {
     /// Postpones each move of a Service address to another Lease, between `before` and `after`, if the holder of its
     /// old Lease has stopped answering.
     ///
-    /// The address is free only once the old Lease is taken over or expires. A move could end all campaigns for that
-    /// Lease, so that the failover would have to wait for the expiry.
+    /// The address is free only once the old Lease is taken over or expires. No host competes for a Lease without
+    /// addresses, so moving the address at once could leave only the slow expiry.
     pub(super) fn update(
         &mut self,
         before: &Vips,
@@ -61,16 +61,16 @@ impl PostponedMoves {
 
     /// Lets postponed addresses move to their new Lease, and returns whether any may do so.
     ///
-    /// An address waits for its old Lease to fail over. It proceeds once it has a live owner under that Lease again, or
-    /// once it has waited for [`MAX_WAIT`].
+    /// The old Lease's silent holder blocks an address until another node takes that Lease over. So an address proceeds
+    /// once its old Lease has a live owner, or once it has waited for [`MAX_WAIT`].
     pub(super) fn resume(
         &mut self,
         has_live_owner: impl Fn(&IpAddr, Option<&LeaseName>) -> bool,
         now: Instant,
     ) -> bool {
         let count_before = self.0.len();
-        self.0.retain(|address, Postponed { old, until }| {
-            now < *until && !has_live_owner(address, old.lease())
+        self.0.retain(|address, Postponed { old: old_vip, until }| {
+            now < *until && !has_live_owner(address, old_vip.lease())
         });
         self.0.len() < count_before
     }

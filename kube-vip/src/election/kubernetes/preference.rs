@@ -28,8 +28,11 @@ pub(super) struct Situation<'a> {
 }
 
 impl Preference {
-    /// Decides whether this host takes the control plane's Lease, gives others a head start, or releases it, so that
-    /// the `preferred` node gets it whenever that node is available.
+    /// Decides how this host competes for the control plane's Lease, so that the `preferred` node gets it whenever that
+    /// node is available.
+    ///
+    /// `Takes` means acquiring or keeping the Lease as usual. `Waits` gives others a head start, and `Leaves` releases
+    /// it.
     pub(super) fn participation(
         &mut self,
         preferred: &PreferredNode,
@@ -51,18 +54,18 @@ impl Preference {
         // This host cannot hand over now, so the failback delay starts again when it can.
         self.available_since = None;
 
-        // An owner keeps the Lease. A standby gives the preferred node a head start, except if that node is down and
-        // the Lease has a holder: the head start would only delay the failover from that holder.
-        if owns || (is_preferred_down && holder.is_some()) {
-            Participation::Takes
-        } else {
-            Participation::Waits
-        }
+        // A standby normally gives the preferred node a head start. If that node is down, waiting for it would only
+        // delay a failover from the current holder.
+        let is_waiting_useless = is_preferred_down && holder.is_some();
+        if owns || is_waiting_useless { Participation::Takes } else { Participation::Waits }
     }
 
     /// Decides whether this host, the holder, keeps the Lease (`Takes`) or releases it to the preferred node
     /// (`Leaves`). It releases it once that node has been available for `delay`, and never if `delay` is `None`.
     fn fail_back(&mut self, delay: Option<Duration>, now: Instant) -> Participation {
+        /// How long the Lease is left to the preferred node after a release.
+        const TAKEOVER_WINDOW: Duration = RELEASE_DELAY;
+
         let available_since = *self.available_since.get_or_insert(now);
         let Some(delay) = delay else { return Participation::Takes };
         // Even with a shorter delay, all nodes need time to agree on the successor.
@@ -76,7 +79,7 @@ impl Preference {
             self.released_at = None;
         }
         let released_at = *self.released_at.get_or_insert(now);
-        let window_end = released_at + RELEASE_DELAY;
+        let window_end = released_at + TAKEOVER_WINDOW;
         if now < window_end { Participation::Leaves } else { Participation::Takes }
     }
 }

@@ -28,8 +28,8 @@ struct Proposal {
     lease: LeaseName,
     holder: Option<String>,
     participation: Participation,
-    /// The delay of a failback, or else zero.
-    delay: Duration,
+    /// How long a proposal to leave must last: the delay of a failback, or else zero.
+    release_delay: Duration,
 }
 
 pub(super) struct Rebalancer {
@@ -59,12 +59,14 @@ impl Rebalancer {
         &self.services.leases
     }
 
+    /// Whether this node should avoid owning addresses for no other reason than a cordon or a `NoExecute` taint.
     pub(super) fn is_only_cordoned(&self) -> bool {
         self.own_node_satisfies(Node::is_only_cordoned)
     }
 
     /// Whether this node should own Service addresses only as a last resort, for example because it is cordoned.
     pub(super) fn is_last_resort(&self) -> bool {
+        // Such a node is "spared" from owning addresses while another node can.
         self.own_node_satisfies(|node| node.spared)
     }
 
@@ -75,9 +77,11 @@ impl Rebalancer {
         nodes.get(&self.services.node).is_some_and(condition)
     }
 
-    /// Decides for each shard, and for each Lease of a single Service or pool in `dedicated`, whether this host takes
-    /// it, waits or leaves it. Leaving is delayed, so that Leases do not flap. `holder` returns a Lease's current
-    /// holder.
+    /// Decides for each Service Lease whether this host competes for it, gives others a head start, or releases it. A
+    /// release is delayed, so that Leases do not flap.
+    ///
+    /// The Leases are the shards and the `dedicated` ones, which belong to a single Service or pool. `placement` has
+    /// the Pods and the connected peers. `holder` returns a Lease's current holder.
     pub(super) fn participations(
         &mut self,
         dedicated: &DedicatedLeases,
@@ -88,27 +92,33 @@ impl Rebalancer {
         let eligible: BTreeSet<&str> = eligible.iter().map(String::as_str).collect();
         let host = self.services.node.as_str();
         // A host that is not eligible releases its Leases at once.
-        let min_delay = if eligible.contains(host) { RELEASE_DELAY } else { Duration::ZERO };
+        let min_release_delay =
+            if eligible.contains(host) { RELEASE_DELAY } else { Duration::ZERO };
 
         let mut proposals = self.shard_proposals(&eligible, &holder);
         for (lease, constraints) in dedicated {
             let holder = holder(lease);
             let name_and_holder = (&*lease.name, holder.as_deref());
-            let (participation, delay) = service_lease_participation(
+            let (participation, release_delay) = propose_for_dedicated_lease(
                 host,
                 &eligible,
                 name_and_holder,
                 constraints,
                 placement,
             );
-            proposals.push(Proposal { lease: lease.clone(), holder, participation, delay });
+            proposals.push(Proposal { lease: lease.clone(), holder, participation, release_delay });
         }
 
         let now = Instant::now();
         let mut participations = Vec::new();
-        for Proposal { lease, holder, participation, delay } in proposals {
-            let participation =
-                self.debounce(&lease, holder.as_deref(), participation, delay.max(min_delay), now);
+        for Proposal { lease, holder, participation, release_delay } in proposals {
+            let participation = self.debounce(
+                &lease,
+                holder.as_deref(),
+                participation,
+                release_delay.max(min_release_delay),
+                now,
+            );
             participations.push((lease, participation));
         }
         participations
@@ -136,7 +146,12 @@ impl Rebalancer {
 
         let mut proposals = Vec::new();
         for ((lease, holder), participation) in shards.into_iter().zip(participations) {
-            proposals.push(Proposal { lease, holder, participation, delay: Duration::ZERO });
+            proposals.push(Proposal {
+                lease,
+                holder,
+                participation,
+                release_delay: Duration::ZERO,
+            });
         }
         proposals
     }
@@ -162,9 +177,9 @@ impl Rebalancer {
 
     /// Returns what this host does with a Lease now, given the `proposed` action.
     ///
-    /// A proposal to leave applies only once it has lasted for `delay`. It is also held back for a while if the Lease
-    /// has come back after the last release, because no other node took it. Meanwhile the result is `Takes`, which for
-    /// a holder means keeping the Lease.
+    /// A proposal to release the Lease (`Leaves`) applies only once it has lasted for `delay`. It is also held back for
+    /// a while after a failed release, which is one that no other node took up. Until then, this host keeps the Lease
+    /// (`Takes`).
     fn debounce(
         &mut self,
         lease: &LeaseName,
@@ -188,13 +203,16 @@ impl Rebalancer {
         Participation::Leaves
     }
 
-    /// Keeps a Lease that has come back to this host for a while, and longer if it has recently done so before.
+    /// Postpones the next release of `lease`, after a release that no other node took up. The pause is longer if that
+    /// has recently happened before.
     fn back_off(&mut self, lease: &LeaseName, now: Instant) {
-        // An entry outlasts its backoff, so that a repeated return is recognised.
-        self.backoff_until.retain(|_, until| now < *until + REBALANCE_BACKOFF);
+        const RETENTION: Duration = REBALANCE_BACKOFF;
 
-        let has_returned_before = self.backoff_until.contains_key(lease);
-        let backoff = if has_returned_before { REBALANCE_BACKOFF } else { FIRST_BACKOFF };
+        // Remember a backoff for some time after its end, so that a repeated failure is recognised.
+        self.backoff_until.retain(|_, until| now < *until + RETENTION);
+
+        let has_failed_before = self.backoff_until.contains_key(lease);
+        let backoff = if has_failed_before { REBALANCE_BACKOFF } else { FIRST_BACKOFF };
         self.backoff_until.insert(lease.clone(), now + backoff);
     }
 
@@ -252,18 +270,19 @@ fn rank(
 ///
 /// `constraints` has the Lease's node rules, and `placement` the Pods and this node's connected peers. The returned
 /// duration is how long to wait before leaving, which is zero except for a failback to a better node.
-fn service_lease_participation(
+fn propose_for_dedicated_lease(
     host: &str,
     eligible: &BTreeSet<&str>,
-    lease: Held<'_>,
+    name_and_holder: Held<'_>,
     constraints: &NodeConstraints,
     placement: &Placement,
 ) -> (Participation, Duration) {
-    let (_name, holder) = lease;
+    let (_name, holder) = name_and_holder;
     let pods = constraints.pod_nodes(placement, holder);
     let pod_nodes = pods.as_ref().map(|pods| &pods.nodes);
 
-    // The candidates are the holder and the best-ranked of the other nodes, if the Lease's node rules admit them.
+    // Find the best rank among the nodes other than the holder. The candidates are the nodes with that rank, and the
+    // holder if the Lease's node rules admit it.
     let others = eligible.iter().filter(|node| Some(**node) != holder);
     let best_other_rank = others.filter_map(|node| rank(node, constraints, pod_nodes)).max();
     let mut candidates = eligible.clone();
@@ -273,15 +292,21 @@ fn service_lease_participation(
     });
 
     // Among these, prefer the nodes with a Pod, and choose a single successor.
-    let participation =
-        shard_assignment::service_lease_participation(host, &candidates, lease, pod_nodes);
+    let participation = shard_assignment::service_lease_participation(
+        host,
+        &candidates,
+        name_and_holder,
+        pod_nodes,
+    );
     if participation != Participation::Takes {
         return (participation, Duration::ZERO);
     }
 
     // Fail back to a better node if the node rules ask for that. Connections survive the handover only if this node
     // forwards them itself, not through the service proxy.
-    let can_hand_over = holder == Some(host) && placement.forwards;
+    let forwards_without_proxy = placement.forwards;
+    let can_hand_over = holder == Some(host) && forwards_without_proxy;
+    // `None`, the rank of an excluded node, is the lowest.
     if can_hand_over
         && let Some(delay) = constraints.failback()
         && best_other_rank > rank(host, constraints, pod_nodes)
@@ -290,7 +315,8 @@ fn service_lease_participation(
     }
 
     // Agents that start together have not connected yet, so give a preferred node time to appear and take a free Lease.
-    if holder.is_none() && placement.peers.is_empty() && constraints.prefers_other(host) {
+    let has_connected_peers = !placement.peers.is_empty();
+    if holder.is_none() && !has_connected_peers && constraints.prefers_other(host) {
         return (Participation::Waits, Duration::ZERO);
     }
     (Participation::Takes, Duration::ZERO)

@@ -106,7 +106,7 @@ impl Registry {
         links: watch::Receiver<Links>,
         group: Option<AgentGroup>,
     ) -> Self {
-        // The name of the Lease that stores the registry depends on the installation.
+        // The registry is stored in a Lease. `store` returns that Lease's name in this installation.
         let registry_lease = &mut settings.name;
         registry_lease.name = main.server.installation().store(REGISTRY);
 
@@ -118,10 +118,11 @@ impl Registry {
         let api =
             RegistryApi::new(main.server.clone(), settings.name.clone(), main.timing.request());
         // Entries name the node and the instance, because a node may run several agents.
-        let claimant = format!("{}/{}", main.name, config.instance);
-        let config = watch::Sender::new(config.clone());
+        let node_name = &main.name;
+        let claimant = format!("{node_name}/{}", config.instance);
+        let config_sender = watch::Sender::new(config.clone());
         // This finds owners that ignore the registry, such as Go kube-vip.
-        let legacy = LegacyOwners::new(settings, config.subscribe(), links, group);
+        let legacy = LegacyOwners::new(settings, config_sender.subscribe(), links, group);
         let claimer = Claimer::new(ownership.clone(), api, legacy, &claimant, main.timing);
 
         let wake_claimer = Arc::new(Notify::new());
@@ -139,12 +140,12 @@ impl Registry {
             ownership,
             departures: Departures::default(),
             awaits_handover: false,
-            node: main.name.as_str().into(),
+            node: node_name.as_str().into(),
             claimant,
             lease_duration: main.timing.lease,
             main_lease: main.lease.clone(),
             vips: Vips::default(),
-            config,
+            config: config_sender,
             wake_claimer,
             last_seen,
             notice,
@@ -173,7 +174,8 @@ impl Registry {
         ownership.refresh();
     }
 
-    /// Ends the wait for the removed addresses whose owner has withdrawn its claim.
+    /// Updates the departures: the addresses that have left this node's configuration, but that another agent may still
+    /// answer for. An address is dropped once no peer claims it in the registry, or after a timeout.
     pub(super) fn update_departures(&mut self) {
         if self.departures.is_empty() {
             return;
@@ -183,10 +185,11 @@ impl Registry {
         self.departures.update(&claimed, Instant::now());
     }
 
-    /// Returns those of the `unused` Leases under which a peer still claims an address that has moved to another Lease.
-    /// While there are any, [`Self::changed`] also reports changes of the peers' claims.
+    /// Finds the `unused` Leases for which this host must keep campaigning, because a peer has not finished a handover.
+    /// That peer still claims an address under the Lease, although the address has moved to another one. If the peer
+    /// dies, taking the old Lease over frees the address without waiting for its expiry.
     ///
-    /// If that peer dies, the address is free only once its old Lease is taken over or has expired.
+    /// While there are such Leases, [`Self::changed`] also reports changes of the peers' claims.
     pub(super) fn track_pending_handovers<'a>(
         &mut self,
         unused: impl Iterator<Item = &'a LeaseKey>,
@@ -242,11 +245,13 @@ impl Registry {
         self.notice.borrow().clone()
     }
 
-    /// Waits until the grants, the notice or an awaited claim of a peer may have changed. Cancel safe.
+    /// Waits until the registry's state may have changed. Cancel safe.
     pub(super) async fn changed(&mut self) {
         let awaits_peer = self.awaits_handover || !self.departures.is_empty();
         tokio::select! {
+            // This channel signals a changed warning, and also a change in the addresses that this node may answer for.
             Ok(()) = self.notice.changed() => {}
+            // The registry's content matters only while this node waits for a peer to give up an address.
             Ok(()) = self.last_seen.changed(), if awaits_peer => {}
             else => std::future::pending().await,
         }
@@ -335,9 +340,14 @@ fn log_notice(notice: Option<&str>) {
 
 /// A random part of `backoff`, at least a quarter.
 fn with_jitter(backoff: Duration) -> Duration {
-    let random = RandomState::new().hash_one(()) as u8;
-    // Setting the bit for 64 makes the fraction at least 64/256.
-    backoff * u32::from(random | 64) / 256
+    const WHOLE: u32 = 256;
+    const QUARTER: u8 = 64;
+
+    // Each `RandomState` has a random key, so its hashes serve as random numbers.
+    let random_byte = RandomState::new().hash_one(()) as u8;
+    // `QUARTER` is a single bit, so setting it gives at least that value.
+    let fraction = random_byte | QUARTER;
+    backoff * u32::from(fraction) / WHOLE
 }
 
 /// An elector's access to the state of its Lease.
@@ -354,22 +364,23 @@ impl LeaseHandle {
     /// server.
     ///
     /// The registry, which lists each Lease's addresses, cannot be written then. So a new holder inherits the addresses
-    /// that its last seen version lists for the Lease.
-    pub(super) fn offer_without_api(&self, uid: &str, term: lease::Term) {
+    /// from the last version of the registry that it has seen.
+    pub(super) fn record_term_without_api(&self, uid: &str, term: lease::Term) {
         let last_seen = self.last_seen.borrow();
-        let registry_text = match &*last_seen {
+        let last_registry_text = match &*last_seen {
             // The registry was read, so this host inherits what it lists.
             Some(Some(Entries(annotations))) => {
                 Some(annotations.get(ANNOTATION).map_or("", String::as_str))
             }
-            // The registry does not exist. Without a text, this host takes all of the Lease's addresses.
+            // The registry does not exist. `None` lets this host take all of the Lease's addresses.
             Some(None) => None,
             // The registry was never read. An empty text lists nothing, so this host inherits no address.
             None => Some(""),
         };
 
+        // `keep` records a term that the API server does not back.
         let must_update_registry =
-            self.ownership.lock().keep(&self.lease, uid, term, registry_text);
+            self.ownership.lock().keep(&self.lease, uid, term, last_registry_text);
         if must_update_registry {
             self.wake_claimer.notify_one();
         }
@@ -377,8 +388,9 @@ impl LeaseHandle {
 
     /// Records a new or renewed ownership `term` of the Lease object with this `uid`, and wakes the task that claims
     /// its addresses if the registry must be updated.
-    pub(super) fn offer(&self, uid: &str, term: lease::Term) {
-        if self.ownership.lock().offer(&self.lease, uid, term) {
+    pub(super) fn record_term(&self, uid: &str, term: lease::Term) {
+        let must_update_registry = self.ownership.lock().offer(&self.lease, uid, term);
+        if must_update_registry {
             self.wake_claimer.notify_one();
         }
     }
@@ -389,8 +401,12 @@ impl LeaseHandle {
         result
     }
 
-    pub(super) fn observe(&self, lease: &Snapshot) {
-        if self.ownership.lock().observe(&self.lease, lease, &self.node) {
+    /// Records who holds the Lease in this `snapshot`: no other node, a peer that uses the registry, or an agent that
+    /// does not. If that has changed, wakes the task that claims addresses in the registry.
+    pub(super) fn observe(&self, snapshot: &Snapshot) {
+        let has_holder_kind_changed =
+            self.ownership.lock().observe(&self.lease, snapshot, &self.node);
+        if has_holder_kind_changed {
             self.wake_claimer.notify_one();
         }
     }

@@ -25,23 +25,27 @@ impl Verified {
         }
     }
 
-    /// Marks the addresses that the main Lease lists as having passed conflict detection. All count if Go kube-vip or
-    /// an older release holds it, because those keep no list, and a probe could not tell them from a foreign host.
+    /// Marks the addresses that the main Lease lists as having passed conflict detection.
+    ///
+    /// Go kube-vip and older releases keep no such list. If one of them is the holder, every address is marked, because
+    /// a probe would mistake that holder for a conflicting host.
     pub(super) fn observe(&self, lease: &Snapshot) {
-        self.mark(|address| lease.is_legacy || lease.verified.contains(address));
+        self.mark_passed(|address| lease.is_legacy || lease.verified.contains(address));
     }
 
-    pub(super) fn mark(&self, has_passed: impl Fn(&IpAddr) -> bool) {
+    /// Marks each address for which `has_passed` is true as having passed conflict detection. Never removes a mark.
+    pub(super) fn mark_passed(&self, has_passed: impl Fn(&IpAddr) -> bool) {
         for (address, is_verified) in self.lock().iter_mut() {
             *is_verified |= has_passed(address);
         }
     }
 
+    /// Whether `address` has passed conflict detection; `None` if it is not a control-plane address.
     pub(super) fn get(&self, address: &IpAddr) -> Option<bool> {
         self.lock().get(address).copied()
     }
 
-    /// The verified addresses; `None` if there are no control-plane addresses.
+    /// The addresses that have passed conflict detection; `None` if there are no control-plane addresses.
     pub(super) fn addresses(&self) -> Option<BTreeSet<IpAddr>> {
         let known = self.lock();
         if known.is_empty() {

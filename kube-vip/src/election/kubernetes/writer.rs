@@ -37,7 +37,7 @@ struct State {
     term: Option<(Term, String)>,
     term_source: TermSource,
     /// The UID of the last Lease object that was seen; empty if none was.
-    last_uid: String,
+    last_lease_uid: String,
 }
 
 /// What an ownership term is based on.
@@ -47,7 +47,7 @@ enum TermSource {
     #[default]
     Record,
     /// An agreement among the agents, without the API server.
-    Agents,
+    AgentsWithoutApi,
 }
 
 /// An uninterrupted period in which this host holds the Lease.
@@ -88,15 +88,15 @@ impl OwnershipWriter {
         self.lock().vips.clone()
     }
 
-    /// Replaces the Lease's VIPs. The kernel stops answering for removed ones at once, and starts for added ones if
-    /// this host is the owner.
+    /// Replaces the Lease's VIPs. The kernel at once stops answering ARP and NDP for the removed ones. It starts for
+    /// the added ones if this host has an active term, that is, owns the Lease.
     pub(super) fn set_vips(&self, vips: CowSet<IpAddr>) -> io::Result<()> {
         let mut state = self.lock();
         let old = std::mem::replace(&mut state.vips, vips);
-        self.withdraw_all(old.difference(&state.vips))?;
+        self.disable_in_kernel(old.difference(&state.vips))?;
 
-        let Some((term, _uid)) = self.enabled_term(&state) else { return Ok(()) };
-        self.offer_to_kernel(state.vips.difference(&old), *term)
+        let Some((term, _lease_uid)) = self.active_term(&state) else { return Ok(()) };
+        self.enable_in_kernel(state.vips.difference(&old), *term)
     }
 
     /// Detaches this writer from the address registry, so that an election that is still stopping cannot affect the
@@ -124,7 +124,7 @@ impl OwnershipWriter {
 
     /// Lets the kernel answer for each of `vips` until the end of `term`. Tries all of them, and returns the first
     /// error.
-    fn offer_to_kernel<'a>(
+    fn enable_in_kernel<'a>(
         &self,
         vips: impl Iterator<Item = &'a IpAddr>,
         term: Term,
@@ -137,27 +137,27 @@ impl OwnershipWriter {
         result.map_err(io::Error::other)
     }
 
-    fn withdraw_all<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>) -> io::Result<()> {
+    fn disable_in_kernel<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>) -> io::Result<()> {
         let vips: Vec<IpAddr> = vips.copied().collect();
         self.fence.withdraw_all(&vips).map_err(io::Error::other)
     }
 
     /// The current ownership term and the UID of its Lease object; `None` if there is none, or the VIPs are disabled.
-    fn enabled_term<'a>(&self, state: &'a State) -> Option<&'a (Term, String)> {
+    fn active_term<'a>(&self, state: &'a State) -> Option<&'a (Term, String)> {
         let term = state.term.as_ref()?;
         if self.tenure.borrow().are_vips_enabled { Some(term) } else { None }
     }
 
     /// Passes the current ownership deadline to the kernel and to the address registry, if the VIPs are enabled.
     fn publish_term(&self, state: &State) -> io::Result<()> {
-        let Some((term, uid)) = self.enabled_term(state) else { return Ok(()) };
+        let Some((term, lease_uid)) = self.active_term(state) else { return Ok(()) };
 
-        let result = self.offer_to_kernel(state.vips.iter(), *term);
+        let result = self.enable_in_kernel(state.vips.iter(), *term);
         match &state.registry {
-            Some(registry) if state.term_source == TermSource::Agents => {
-                registry.offer_without_api(uid, *term);
+            Some(registry) if state.term_source == TermSource::AgentsWithoutApi => {
+                registry.record_term_without_api(lease_uid, *term);
             }
-            Some(registry) => registry.offer(uid, *term),
+            Some(registry) => registry.record_term(lease_uid, *term),
             None => {}
         }
         result
@@ -168,11 +168,11 @@ impl OwnershipWriter {
     fn accept_term(&self, term: Term, source: TermSource) -> io::Result<()> {
         let mut state = self.lock();
         let is_renewal = state.term.as_ref().is_some_and(|(last, _uid)| last.until > now());
-        state.term = Some((term, state.last_uid.clone()));
+        state.term = Some((term, state.last_lease_uid.clone()));
         state.term_source = source;
 
-        // A gap in ownership starts a new tenure, that is, a new run of terms. Its VIPs stay disabled until a check has
-        // found no node with a different number of shards.
+        // After a gap in ownership, a new uninterrupted period (tenure) begins. A node with a different number of
+        // shards could own the same addresses, so the VIPs stay disabled until a check has found none.
         if self.needs_shard_check && !is_renewal {
             self.tenure.send_modify(|tenure| {
                 *tenure =
@@ -180,7 +180,7 @@ impl OwnershipWriter {
             });
         }
         // That check needs the API server, so it is skipped for a term that the agents have agreed on without it.
-        if source == TermSource::Agents {
+        if source == TermSource::AgentsWithoutApi {
             self.enable_vips_without_api(&state);
         }
 
@@ -189,21 +189,20 @@ impl OwnershipWriter {
 
     /// Lets the kernel answer for the VIPs while the API server is down.
     ///
-    /// An owner may normally have to check first that no node spreads the addresses over a different number of Leases
-    /// (`svc_leases`). That check needs the API server, and is skipped. The address registry still gives each address
-    /// to one Lease only.
+    /// This skips the usual check that all nodes agree on `svc_leases`, because that check needs the API server. The
+    /// address registry still gives each address to one Lease only.
     fn enable_vips_without_api(&self, state: &State) {
         self.tenure.send_if_modified(|tenure| {
             let were_enabled = std::mem::replace(&mut tenure.are_vips_enabled, true);
             !were_enabled
         });
 
-        let has_seen_lease = !state.last_uid.is_empty();
+        let has_seen_lease = !state.last_lease_uid.is_empty();
         if !has_seen_lease && let Some(verified) = &self.verified {
-            // The Lease lists the VIPs that have passed conflict detection, but this agent has never read it. It can
-            // then own the Lease only if it had an owner before, according to a peer's claim or to an earlier agent on
-            // this host. So mark all VIPs as having passed.
-            verified.mark(|_| true);
+            // This agent has never read the Lease, which lists the VIPs that have passed conflict detection. In that
+            // state, the agent can win only a Lease that has had an owner, according to a peer's claim or to an earlier
+            // agent on this host. The VIPs were thus in use already, and count as having passed.
+            verified.mark_passed(|_| true);
         }
     }
 
@@ -217,20 +216,23 @@ impl kube_vip_kubernetes::Fence for OwnershipWriter {
         now()
     }
 
+    /// Lets this host answer for the VIPs until the end of `term`, which the record in the API server or in etcd backs.
     fn offer(&self, term: Term) -> io::Result<()> {
         self.accept_term(term, TermSource::Record)
     }
 
+    /// Lets this host answer for the VIPs until the end of `term`, which the agents have agreed on without the API
+    /// server.
     fn keep(&self, term: Term) -> io::Result<()> {
-        self.accept_term(term, TermSource::Agents)
+        self.accept_term(term, TermSource::AgentsWithoutApi)
     }
 
-    /// Ends this host's ownership of all of the Lease's addresses. Those of Services end through the address registry,
-    /// which has granted them, and the control plane's end directly in the kernel.
+    /// Ends this host's ownership of all of the Lease's addresses. Service addresses are withdrawn through the address
+    /// registry, which has granted them. Control-plane addresses are withdrawn directly in the kernel.
     fn withdraw(&self) -> io::Result<()> {
         let mut state = self.lock();
         state.term = None;
-        // End the period of holding the Lease, so that the next one is checked for conflicting shards again.
+        // End the period of holding the Lease. The next one must again check that all nodes agree on `svc_leases`.
         if self.needs_shard_check {
             self.tenure.send_modify(|tenure| {
                 tenure.is_active = false;
@@ -238,12 +240,12 @@ impl kube_vip_kubernetes::Fence for OwnershipWriter {
             });
         }
 
-        let services = match &state.registry {
+        let services_result = match &state.registry {
             Some(registry) => registry.withdraw(),
             None => Ok(()),
         };
-        let control_plane = self.withdraw_all(state.vips.iter());
-        control_plane.and(services)
+        let control_plane_result = self.disable_in_kernel(state.vips.iter());
+        control_plane_result.and(services_result)
     }
 
     fn end_by(&self, deadline: Duration) -> io::Result<()> {
@@ -256,7 +258,7 @@ impl Observer for OwnershipWriter {
     /// detection.
     fn observe(&self, lease: &Snapshot) {
         let mut state = self.lock();
-        state.last_uid.clone_from(&lease.uid);
+        state.last_lease_uid.clone_from(&lease.uid);
         if let Some(registry) = &state.registry {
             registry.observe(lease);
         }
@@ -271,6 +273,8 @@ impl Observer for OwnershipWriter {
         }
     }
 
+    /// The VIPs that have passed conflict detection, to be listed on the Lease. `None` if this is not the main Lease,
+    /// or if it has no control-plane addresses.
     fn verified(&self) -> Option<BTreeSet<IpAddr>> {
         self.verified.as_ref()?.addresses()
     }

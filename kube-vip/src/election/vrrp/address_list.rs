@@ -11,9 +11,9 @@ use kube_vip_vrrp::Advertisement;
 
 #[derive(Default)]
 pub(super) struct PeerList {
-    differing: Option<DifferingList>,
-    /// The last advertisement that was no repetition.
-    last_original: Option<Arrival>,
+    differing_list: Option<DifferingList>,
+    /// The last advertisement that was not a second copy.
+    last_first_copy: Option<Arrival>,
 }
 
 /// A peer's list of VIPs that is not this host's.
@@ -43,36 +43,38 @@ impl PeerList {
         source: IpAddr,
         now: Duration,
     ) -> bool {
-        if self.is_repetition(other, source, now) {
+        if self.is_second_copy(other, source, now) {
             return false;
         }
 
-        self.last_original = Some(Arrival { source, priority: other.priority, time: now });
+        self.last_first_copy = Some(Arrival { source, priority: other.priority, time: now });
 
         let differs = !is_same(&own.addresses, &other.addresses);
         if differs {
-            self.differing = Some(DifferingList { source, addresses: other.addresses.clone() });
-        } else if self.differing.as_ref().is_some_and(|list| list.source == source) {
+            self.differing_list =
+                Some(DifferingList { source, addresses: other.addresses.clone() });
+        } else if self.differing_list.as_ref().is_some_and(|list| list.source == source) {
             // The peer whose list differed has the same one now.
-            self.differing = None;
+            self.differing_list = None;
         }
         differs
     }
 
-    /// Whether `other` follows its sender's last advertisement too closely to be the next periodic one.
-    fn is_repetition(&self, other: &Advertisement, source: IpAddr, now: Duration) -> bool {
-        let Some(last) = &self.last_original else { return false };
+    /// Whether `received` is a second copy of its sender's last advertisement, which a peer sends with another VIP
+    /// list. Such a copy follows too closely to be the next periodic advertisement.
+    fn is_second_copy(&self, received: &Advertisement, source: IpAddr, now: Duration) -> bool {
+        let Some(last) = &self.last_first_copy else { return false };
         last.source == source
-            && last.priority == other.priority
-            && now < last.time + other.interval / 4
+            && last.priority == received.priority
+            && now < last.time + received.interval / 4
     }
 
     /// A copy of `own` with the VIP list of a peer that has a different one, because keepalived discards advertisements
     /// whose list is not its own.
     ///
-    /// Returns `None` if there is no such peer, or if its list has only unrelated addresses.
-    pub(super) fn repetition(&self, own: &Advertisement) -> Option<Advertisement> {
-        let addresses = self.differing.clone()?.addresses;
+    /// Returns `None` if there is no such peer, or if it lists addresses and none of them is a VIP of this group.
+    pub(super) fn copy_with_peer_list(&self, own: &Advertisement) -> Option<Advertisement> {
+        let addresses = self.differing_list.clone()?.addresses;
         let is_related =
             addresses.is_empty() || addresses.iter().any(|address| own.addresses.contains(address));
         if !is_related || is_same(&own.addresses, &addresses) {

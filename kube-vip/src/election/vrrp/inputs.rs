@@ -30,12 +30,14 @@ pub(super) struct Inputs {
     pub(super) catching_up: bool,
     pub(super) is_drained: bool,
     /// The latest order, with a number that tells it from the previous one.
-    pub(super) order: Option<(u64, MoveOrder)>,
+    pub(super) move_order: Option<(u64, MoveOrder)>,
     /// Another process speaks for this host.
     pub(super) is_suspended: bool,
 }
 
 impl Inputs {
+    /// Creates the inputs of a group before anything is known about the host. No `kube-vip move` command is pending,
+    /// and the host is not `catching_up` on the master's NAT flows.
     pub(super) fn new(group: Group, options: GroupOptions) -> Self {
         Self {
             group,
@@ -47,18 +49,18 @@ impl Inputs {
             leaving: false,
             catching_up: false,
             is_drained: false,
-            order: None,
+            move_order: None,
             is_suspended: false,
         }
     }
 
     /// Updates what a VRRP group needs to know of this host: which tracked interfaces are down, where it can advertise,
-    /// whether the VIPs are assigned, and whether it is leaving.
-    pub(super) fn observe(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
+    /// whether the VIPs are assigned, and whether it is leaving. `host` has the current interfaces and their addresses.
+    pub(super) fn observe(&mut self, config: &Config, host: &Eligibility<'_>) {
         self.down_interfaces.clear();
         for tracker in &self.group.track {
             if let Tracked::Interface(name) = &tracker.target
-                && live_link(name, eligibility).is_none()
+                && live_link(name, host).is_none()
             {
                 self.down_interfaces.insert(name.clone());
             }
@@ -68,11 +70,11 @@ impl Inputs {
         // A group may be configured to carry on while its own interface is down. Its advertisements then fail, which
         // must not end its ownership.
         self.ignores_send_errors =
-            self.options.ignores_interface && live_link(interface, eligibility).is_none();
-        self.endpoint = Some(endpoint(&self.group, &self.options, config, eligibility));
+            self.options.ignores_interface && live_link(interface, host).is_none();
+        self.endpoint = Some(endpoint(&self.group, &self.options, config, host));
 
-        self.holds_vips = self.group.vips.iter().any(|vip| is_assigned(*vip, config, eligibility));
-        self.leaving = eligibility.leaving;
+        self.holds_vips = self.group.vips.iter().any(|vip| is_assigned(*vip, config, host));
+        self.leaving = host.leaving;
     }
 }
 
@@ -87,14 +89,13 @@ fn live_link<'a>(name: &String, eligibility: &Eligibility<'a>) -> Option<&'a Lin
     eligibility.links.get(name).filter(|link| link.up && link.carrier)
 }
 
-/// The link `name`, or an error if it is down. The `ignored_interface`, whose state the group is configured to ignore,
-/// only has to exist.
+/// The link `name`, or an error if it is down. The interface named by `may_be_down` only has to exist.
 fn usable_link<'a>(
     name: &String,
-    ignored_interface: Option<&String>,
+    may_be_down: Option<&String>,
     eligibility: &Eligibility<'a>,
 ) -> Result<&'a Link, String> {
-    if ignored_interface == Some(name)
+    if may_be_down == Some(name)
         && let Some(link) = eligibility.links.get(name)
     {
         return Ok(link);
@@ -111,17 +112,18 @@ fn endpoint(
 ) -> Result<Endpoint, String> {
     let name = group.interface.as_ref().unwrap_or(&config.interface);
     let name = primary_name(name, eligibility.links).unwrap_or(name);
-    let ignored_interface = options.ignores_interface.then_some(name);
+    // A group may be configured to carry on while its own interface is down.
+    let may_be_down = options.ignores_interface.then_some(name);
 
     for vip in &group.vips {
         let Some(interface) = config.interface_of(vip) else {
             return Err(format!("{vip} has no usable interface"));
         };
         // The interface of each VIP must be usable too.
-        usable_link(interface, ignored_interface, eligibility)?;
+        usable_link(interface, may_be_down, eligibility)?;
     }
 
-    let link = usable_link(name, ignored_interface, eligibility)?;
+    let link = usable_link(name, may_be_down, eligibility)?;
     let Some(source) = group.source.or_else(|| select_source(group, link, config)) else {
         return Err(format!("{name} has no address to advertise from"));
     };

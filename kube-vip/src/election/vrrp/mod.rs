@@ -43,7 +43,7 @@ pub struct Groups {
     context: runner::Context,
     changed: watch::Receiver<()>,
     seed: Option<u64>,
-    board: sync_group::Board,
+    sync_group_states: sync_group::Board,
     replication: Option<Replication>,
     thread: RuntimeThread,
 }
@@ -92,14 +92,15 @@ impl Groups {
             changed,
             seed,
             replication: None,
-            board: sync_group::Board::default(),
+            sync_group_states: sync_group::Board::default(),
             thread: RuntimeThread::spawn("vrrp").context("failed to start the thread for VRRP")?,
         })
     }
 
-    /// In an upgrade, joins the groups in the states in which the old agent was [suspended](Self::suspend). If it has
-    /// passed none on, its VIP ownership is ended and the groups start afresh.
+    /// In an upgrade, joins the groups in the `previous` states, in which the old agent was [suspended](Self::suspend).
+    /// If there are no such states, the groups start afresh.
     pub(crate) fn resume(&mut self, config: &Config, previous: &[Resumption]) {
+        // A fresh start first revokes the VIP ownership that the old agent has left in the kernel.
         if previous.is_empty()
             && let Err(error) = self.context.fence.end_left()
         {
@@ -153,8 +154,8 @@ impl Groups {
             if is_affected {
                 handle.update(|inputs| {
                     // The number lets the task tell a repeated order from the previous one.
-                    let number = inputs.order.map_or(0, |(number, _)| number + 1);
-                    inputs.order = Some((number, order));
+                    let number = inputs.move_order.map_or(0, |(number, _)| number + 1);
+                    inputs.move_order = Some((number, order));
                 });
             }
         }
@@ -222,11 +223,13 @@ impl Groups {
         resumption: Resumption,
     ) -> impl Future<Output = ()> + use<> {
         let sync_group = inputs.options.sync_group.clone();
-        let member = sync_group::Member::join(&self.board, sync_group.clone());
+        let member = sync_group::Member::join(&self.sync_group_states, sync_group.clone());
+        // The other groups of the sync group must see at once whether this one was ready to be master.
         if let Some(readiness) = resumption.readiness.clone() {
             member.publish(sync_group, readiness);
         }
 
+        // Start with the old agent's last view of the interfaces.
         resumption.restore(&mut inputs);
         let (input_sender, input_receiver) = watch::channel(inputs);
         let first_report =
@@ -318,7 +321,9 @@ impl Handle {
 
 impl Election for Groups {
     fn configure(&mut self, before: &Config, config: &Config) {
-        self.update_groups(config, &[]);
+        // Only an upgrade has states of an old agent to resume.
+        let resumptions = &[];
+        self.update_groups(config, resumptions);
         if let Some(replication) = &mut self.replication {
             replication.configure(before, config);
         }
@@ -338,6 +343,7 @@ impl Election for Groups {
     fn summary(&self) -> Summary {
         Summary {
             can_hand_over: self.handles.iter().any(Handle::is_master),
+            // The epoch counts how often this host has become master, so it is 1 the first time.
             first_epoch: 1,
             seed: self.seed,
             notice: self.replication.as_ref().and_then(Replication::notice),
@@ -383,7 +389,8 @@ fn host_id(config: &Config, source: IpAddr) -> Option<Symbol> {
 
     match peer {
         Some(peer) => Some(Symbol::from(&peer.id)),
-        // The address comes from the network, so it is interned under a quota, and gives `None` beyond that.
+        // Interned strings are never freed, and any host can send from new addresses. So these are charged to a quota
+        // named "VRRP". The result is `None` once that is used up.
         None => Symbol::heard(&source.to_string(), "VRRP"),
     }
 }

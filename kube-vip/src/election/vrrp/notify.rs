@@ -56,14 +56,16 @@ impl Notifier {
 /// Runs each new list of notify commands in order, until the sender is dropped. Then waits up to [`STOP_TIMEOUT`] for
 /// the commands that are still running.
 async fn run_pending(mut pending: watch::Receiver<Vec<Command>>) {
+    const UNLIMITED: Duration = Duration::MAX;
+
     let mut background = JoinSet::new();
     while pending.changed().await.is_ok() {
         let commands = pending.borrow_and_update().clone();
         for command in commands {
-            // A command with a timeout is awaited to its end. One without (`Duration::MAX`) continues in the background
-            // after `MAX_DELAY`, so that it cannot hold up the next one.
-            let has_timeout = command.timeout != Duration::MAX;
-            let max_wait = if has_timeout { Duration::MAX } else { MAX_DELAY };
+            // A command with its own timeout is sure to end, so wait for it without a limit. Any other moves to the
+            // background after `MAX_DELAY`, so that it cannot hold up the next one.
+            let has_own_timeout = command.timeout != UNLIMITED;
+            let max_wait = if has_own_timeout { UNLIMITED } else { MAX_DELAY };
 
             let mut running = Box::pin(run(command));
             if timeout(max_wait, &mut running).await.is_err() {

@@ -46,13 +46,15 @@ impl Resumption {
         self.id == group.id && self.interface == group.interface && shares_vip
     }
 
-    /// Copies the old agent's last knowledge of the host into `inputs`. After an upgrade, it stands in until the first
-    /// plan.
+    /// Copies the old agent's last view of the host into `inputs`. After an upgrade, the new agent uses that view until
+    /// it has made its own.
     pub(super) fn restore(&self, inputs: &mut Inputs) {
         inputs.endpoint.clone_from(&self.endpoint);
+        // `is_cut_off` says that the group's interface is down, and that the group tolerates this.
         inputs.ignores_send_errors = self.is_cut_off;
         inputs.down_interfaces.clone_from(&self.down);
         inputs.holds_vips = self.holds_vips;
+        // `steering` has the effect of the commands `kube-vip move` and `drain`.
         inputs.is_drained = self.steering.is_drained();
     }
 
@@ -66,8 +68,10 @@ impl Resumption {
         }
     }
 
+    /// The state for which the old agent last ran the notify commands; `Init` if it ran none.
     pub(super) fn notified_state(&self) -> State {
         let states = [State::Backup, State::Master, State::Fault, State::Stop];
-        states.into_iter().find(|state| state.name() == self.notified).unwrap_or(State::Init)
+        let state_name = self.notified.as_str();
+        states.into_iter().find(|state| state.name() == state_name).unwrap_or(State::Init)
     }
 }

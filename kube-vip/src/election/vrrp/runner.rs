@@ -86,21 +86,22 @@ struct Runner {
 
 /// Takes part in one VRRP group until `inputs` is closed, and publishes its state in `reports`.
 ///
-/// `member` connects it to the other groups of its sync group. `resumption` is the old agent's state in an upgrade, and
-/// otherwise the default.
+/// `sync_group_member` connects it to the other groups of its sync group. `resumption` is the old agent's state in an
+/// upgrade, and otherwise the default.
 pub(super) async fn run(
     context: Context,
     mut inputs: watch::Receiver<Inputs>,
     reports: watch::Sender<Report>,
-    member: Member,
+    sync_group_member: Member,
     resumption: Resumption,
 ) {
     let first_inputs = inputs.borrow_and_update().clone();
+    // The tracked checks start with the old agent's results.
     let inherited_track_results = resumption.results.clone();
     let mut trackers = Trackers::new(inherited_track_results);
     // The notifier runs the user's notify commands when the group's state changes.
     let mut notifier = Notifier::start(resumption.notified_state());
-    let mut runner = Runner::new(context, first_inputs, member);
+    let mut runner = Runner::new(context, first_inputs, sync_group_member);
     runner.report = reports.borrow().clone();
     runner.resume(resumption);
 
@@ -120,8 +121,9 @@ pub(super) async fn run(
         }
 
         runner.report.track_results = trackers.update(&runner.inputs);
-        let pause = runner.step();
+        let time_until_next_step = runner.step();
         runner.publish(&reports);
+        // Notify commands may expect the VIPs to be assigned on a master, and removed otherwise, so they wait for that.
         runner.notify_if_vips_match_state(&mut notifier);
 
         let readable =
@@ -137,7 +139,7 @@ pub(super) async fn run(
             Some(()) = readable => {}
             () = trackers.changed() => {}
             () = runner.sync_group_member.changed() => {}
-            () = sleep(pause) => {}
+            () = sleep(time_until_next_step) => {}
         }
     }
 
@@ -172,16 +174,22 @@ impl Runner {
         }
     }
 
-    /// Adopts the old agent's state in an upgrade. Its position in the protocol is used when the first session opens.
+    /// Adopts the old agent's state in an upgrade: the effect of any `kube-vip move` or `drain` command (`steering`),
+    /// the end of its ownership in the kernel, and its VRRP state and timers (`position`).
     fn resume(&mut self, resumption: Resumption) {
         self.steering = resumption.steering;
         self.steering.set_drained(self.inputs.is_drained, now());
         self.inherited_until = Some(resumption.offered_until);
-        self.resume_point = resumption.position.zip(resumption.endpoint.and_then(Result::ok));
+
+        // The VRRP state is valid only at the interface and address that the old agent has used.
+        let old_endpoint = resumption.endpoint.and_then(Result::ok);
+        self.resume_point = resumption.position.zip(old_endpoint);
     }
 
     /// Collects the state that the new agent needs in an upgrade. `notified` is the state for which the notify commands
     /// have last run.
+    ///
+    /// Agents of different versions exchange the result, so its field names are fixed, and some differ from those here.
     fn export_state(&self, notified: State) -> Resumption {
         let group = &self.inputs.group;
         let tracker_names = group.track.iter().map(|tracker| tracker.name.clone());
@@ -201,6 +209,7 @@ impl Runner {
             readiness: self.sync_group_member.readiness(),
             // The effect of any `kube-vip move` or `drain`.
             steering: self.steering.clone(),
+            // The last result of each tracked check.
             results: tracker_names.zip(self.report.track_results.iter().cloned()).collect(),
             notified: notified.name().to_owned(),
         }
@@ -210,9 +219,9 @@ impl Runner {
     /// election through this host's priority. On a master, it also tells the kernel of added and removed VIPs.
     fn set_inputs(&mut self, inputs: Inputs) {
         self.steering.set_drained(inputs.is_drained, now());
-        // Each `move` command (`order`) has a number, so that a repeated command counts as new.
-        if let Some((_number, order)) = inputs.order
-            && inputs.order != self.inputs.order
+        // The comparison includes the command's sequence number, so that a repeated command counts as new.
+        if let Some((_sequence_number, order)) = inputs.move_order
+            && inputs.move_order != self.inputs.move_order
         {
             self.steering.begin(order, now());
         }
@@ -231,14 +240,17 @@ impl Runner {
     /// Runs the VRRP state machine once: updates the priority, handles the received advertisements and the timers, and
     /// reports the new state. Returns how long to wait before the next step.
     fn step(&mut self) -> Duration {
-        // `move` and `drain` ("steering") adjust the priority that follows from the configuration and the checks.
+        // The commands `kube-vip move` and `drain` ("steering") adjust the priority that follows from the configuration
+        // and the checks.
         let base_priority = self.base_priority();
         self.report.priority = self.steering.priority(base_priority);
         self.expire_warning();
 
+        // This group may be master only if all other groups of its sync group are ready too.
         let sync_group_readiness = self
             .sync_group_member
             .worst_readiness_of_others(self.inputs.options.sync_group.as_ref());
+        // Move the state machine and its sockets out of `self`. They are put back at the end of this step.
         let (mut router, sockets) = match self.take_session() {
             Ok(session) => session,
             Err(reason) => {
@@ -288,12 +300,14 @@ impl Runner {
     }
 
     /// Keeps the router from being master until the `others` in its sync group are ready to be master too. A master
-    /// resigns if they are not, or if `move` or `drain` has ordered it to yield.
+    /// resigns if they are not, or if the command `kube-vip move` or `drain` has ordered it to yield.
     fn resign_if_required(&mut self, router: &mut Router, sockets: &Sockets, others: &Readiness) {
-        // If a master resigns, `hold` and `resign` return the priority that it must advertise.
+        // `hold` bars the router from being master, or lifts that bar. If a master resigns, `hold` and `resign` return
+        // the priority that it must advertise.
         let waits_for_sync_group = *others != Readiness::Ready;
         let mut resignation_priority = router.hold(waits_for_sync_group, now());
-        if self.steering.take_resignation(&self.inputs.group, now()) {
+        let is_ordered_to_resign = self.steering.take_resignation(&self.inputs.group, now());
+        if is_ordered_to_resign {
             resignation_priority = resignation_priority.or(router.resign(now()));
         }
 
@@ -402,7 +416,8 @@ impl Runner {
                 Some(Err(error)) if tracker.weight == 0 => {
                     return Err(Inactive::Fault(format!("{} failed: {error}", tracker.name)));
                 }
-                // A host joins only once every tracker has a result. One that has joined stays when a reload adds one.
+                // A host joins only once every tracker has a result. A tracker that a reload adds later does not make
+                // the host leave.
                 None if self.session.is_none() => return Err(Inactive::Starting),
                 _ => {}
             }
@@ -425,12 +440,12 @@ impl Runner {
             return Ok((router, sockets));
         }
 
-        // In an upgrade, the old agent's position in the protocol is valid only at the same endpoint.
-        let position = match resume_point {
-            Some((position, old_endpoint)) if old_endpoint == endpoint => Some(position),
+        // In an upgrade, the old agent's VRRP state and timers are valid only at the same endpoint.
+        let saved_state = match resume_point {
+            Some((saved_state, old_endpoint)) if old_endpoint == endpoint => Some(saved_state),
             _ => None,
         };
-        self.open_session(endpoint, settings, position)
+        self.open_session(endpoint, settings, saved_state)
     }
 
     /// The settings of the VRRP state machine for a host that advertises from `address`.
@@ -501,9 +516,8 @@ impl Runner {
     fn check_settings(&mut self, other: &Advertisement, source: IpAddr) -> Option<Received> {
         let own = self.inputs.group.advertisement();
 
-        // A password on only one side does not make this host discard the advertisement, because keepalived sends none
-        // under `vrrp_strict`, whatever its file says. That peer still discards this host's advertisements, and so
-        // ignores its priority.
+        // keepalived sends no password under `vrrp_strict`, whatever its file says. So a password on only one side is
+        // tolerated here. The peer is not as tolerant: it discards this host's advertisements.
         let only_one_has_password = own.password.is_some() != other.password.is_some();
         // Discard the advertisement if the settings are incompatible.
         if let Some(mismatch) = Mismatch::between(&own, other) {
@@ -514,9 +528,10 @@ impl Runner {
             }
         }
 
-        let has_other_vips = self.peer_vips.observe(&own, other, source, now());
-        // Accept it otherwise, but warn of any difference. Compare again with equal lists of VIPs, to find the
-        // differences in the other settings.
+        // Remember the peer's list of VIPs, and compare it with this host's.
+        let lists_different_vips = self.peer_vips.observe(&own, other, source, now());
+        // The advertisement is accepted, but any difference gets a warning. `between` reports only one difference, so
+        // compare again with equal lists of VIPs to find any in the other settings.
         let with_same_list = Advertisement { addresses: other.addresses.clone(), ..own };
         let settings_mismatch = Mismatch::between(&with_same_list, other);
 
@@ -527,7 +542,7 @@ impl Runner {
             ));
         } else if let Some(mismatch) = settings_mismatch {
             self.warn(format!("{source} {mismatch}"));
-        } else if has_other_vips {
+        } else if lists_different_vips {
             self.warn(format!("{source} {}", Mismatch::Addresses));
         }
 
@@ -535,28 +550,35 @@ impl Runner {
             source,
             priority: other.priority,
             interval: other.interval,
+            // This says that the peer may discard this host's advertisements. A different list of VIPs does not count,
+            // because this host also advertises with the peer's list.
             mismatched: settings_mismatch.is_some(),
         })
     }
 
-    /// Carries out what the state machine has decided, in the order that [`Router`] requires: stops answering for the
-    /// VIPs if this host is no longer master, sends an advertisement if there is a `priority`, and then starts or
-    /// extends its ownership.
-    fn apply_router_state(&mut self, router: &mut Router, sockets: &Sockets, priority: Option<u8>) {
+    /// Carries out what the state machine has decided, in the order that [`Router`] requires. It stops answering for
+    /// the VIPs if this host is no longer master, sends any advertisement, and then starts or extends a master's lease.
+    /// The lease is the time for which the kernel may answer for the VIPs.
+    fn apply_router_state(
+        &mut self,
+        router: &mut Router,
+        sockets: &Sockets,
+        priority_to_advertise: Option<u8>,
+    ) {
         let lease = match router.state() {
             vrrp::State::Master(lease) => Some(lease),
             vrrp::State::Backup { .. } | vrrp::State::Claiming => None,
         };
         if lease.is_none() {
             let has_ended = self.end_lease();
-            // Do not invite a takeover while the kernel may still answer for the VIPs.
+            // The kernel may still answer for the VIPs, so send nothing: a resignation would make a backup take over.
             if !has_ended {
                 return;
             }
         }
 
-        // Send errors are ignored while the interface is down, if the group is configured to tolerate that.
-        if let Some(priority) = priority
+        // Send the advertisement. Errors are ignored while the interface is down, if the group tolerates that.
+        if let Some(priority) = priority_to_advertise
             && let Err(error) = self.advertise(sockets, priority)
             && !self.inputs.ignores_send_errors
         {
@@ -583,13 +605,14 @@ impl Runner {
     /// Leaves the group: stops answering for the VIPs, and closes the sockets. A master also advertises that it stops,
     /// so that a backup takes over at once, but only if the kernel no longer answers for the VIPs.
     fn leave(&mut self) {
-        let has_lease_ended = self.end_lease();
+        let has_kernel_stopped_answering = self.end_lease();
+        // The session ends in any case. `stop` returns a priority to advertise only on a master.
         if let Some((router, sockets)) = self.session.take()
-            && let Some(priority) = router.stop()
-            && has_lease_ended
+            && let Some(resignation_priority) = router.stop()
+            && has_kernel_stopped_answering
         {
             // If the link is down, the backups time out instead.
-            let _ = self.advertise(&sockets, priority);
+            let _ = self.advertise(&sockets, resignation_priority);
         }
     }
 
@@ -600,8 +623,8 @@ impl Runner {
         let own = Advertisement { priority, ..group.advertisement() };
         sockets.send(&own, &group.peers)?;
 
-        if let Some(repetition) = self.peer_vips.repetition(&own) {
-            sockets.send(&repetition, &group.peers)?;
+        if let Some(copy) = self.peer_vips.copy_with_peer_list(&own) {
+            sockets.send(&copy, &group.peers)?;
         }
         Ok(())
     }
@@ -627,7 +650,7 @@ impl Runner {
     fn end_lease(&mut self) -> bool {
         let inherited_until = self.inherited_until.take();
         let has_inherited_lease = inherited_until.is_some_and(|until| now() < until);
-        // Revoke the ownership that the previous agent has left in the kernel.
+        // `end_left` revokes the leftover ownership of the previous agent in the kernel.
         if has_inherited_lease && let Err(error) = self.context.fence.end_left() {
             error!(%error, "failed to end the previous agent's VIP ownership");
             return false;

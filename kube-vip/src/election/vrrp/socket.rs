@@ -142,7 +142,8 @@ impl Sockets {
         }
     }
 
-    /// The next queued packet. Bypasses Tokio's readiness, which lags behind the queue after a pause.
+    /// Reads the next queued packet, if any. It asks the socket directly, because Tokio's cached readiness can be out
+    /// of date after this process has not run for a while.
     pub(super) fn receive(&self) -> Option<Packet> {
         let mut buffer = [0; MAX_PACKET];
         if self.endpoint.source.is_ipv4() {

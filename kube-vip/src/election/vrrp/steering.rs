@@ -11,7 +11,7 @@ use crate::config::vrrp::Group;
 const PREEMPTION_INTERVALS: u32 = 5;
 
 /// An order is dropped after this many intervals, or seconds if that is longer.
-const MAX_INTERVALS: u32 = 15;
+const ORDER_TIMEOUT_INTERVALS: u32 = 15;
 
 const LOWEST_PRIORITY: u8 = 1;
 
@@ -73,12 +73,15 @@ impl Steering {
         }
     }
 
-    /// The priority to advertise: the lowest while this host is drained or yielding, and otherwise `base` plus the
-    /// offset that an earlier `move` has left. `base` is the configured priority with the trackers' weights.
+    /// The priority to advertise. `base` is the configured priority with the trackers' weights.
+    ///
+    /// A drained or yielding host has the lowest priority. Otherwise `offset` is added, which keeps preemption from
+    /// undoing an earlier `kube-vip move` command.
     pub(super) fn priority(&self, base: u8) -> u8 {
         if self.is_drained || self.order() == Some(MoveOrder::Yield) {
             return LOWEST_PRIORITY;
         }
+        // Skip the clamp below, which would change a configured priority of 255.
         if self.offset == 0 {
             return base;
         }
@@ -119,16 +122,17 @@ impl Steering {
         true
     }
 
-    /// Advances a `kube-vip move` command (`pending`) after each step of the router, which is now in `role`. It ends a
-    /// command that has timed out, and adjusts the priority offset that keeps preemption from undoing a move. `base` is
-    /// the priority without that offset.
+    /// Advances the pending order from `kube-vip move` or `drain` after each step of the router, which is now in
+    /// `role`. It ends an order that has timed out, and adjusts the priority offset that keeps preemption from undoing
+    /// a move. `base` is the priority without that offset.
     pub(super) fn advance_move(&mut self, role: Role, base: u8, group: &Group, now: Duration) {
-        let timeout = MAX_INTERVALS * group.interval.max(Duration::from_secs(1));
+        let timeout = ORDER_TIMEOUT_INTERVALS * group.interval.max(Duration::from_secs(1));
         self.pending.take_if(|pending| now > pending.since + timeout);
 
         match (self.pending, role) {
             (Some(pending), _) => self.advance_order(pending, role, base),
-            // Without a command, a master keeps only a raised priority, and a backup only a lowered one.
+            // The offset only serves to keep the current role: a positive one on a master, a negative one on a backup.
+            // Drop it if the role has changed since.
             (None, Role::Master) => self.offset = self.offset.max(0),
             (None, Role::Backup(_)) => self.offset = self.offset.min(0),
         }

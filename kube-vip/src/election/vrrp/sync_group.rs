@@ -40,8 +40,11 @@ impl Member {
         member
     }
 
-    /// Updates this VRRP group's entry on the shared board. The other groups are woken only if an existing entry has
-    /// changed, and is or was in a sync group.
+    /// Updates this VRRP group's entry on the `board`, a map in which all groups on this host see each other's
+    /// readiness.
+    ///
+    /// The other groups are woken only if the entry has changed, and is or was in a sync group. The first entry, which
+    /// [`Self::join`] adds, wakes nobody.
     pub(super) fn publish(&self, sync_group: Option<String>, readiness: Readiness) {
         let new = Entry { sync_group, readiness };
         self.board.send_if_modified(|entries| {

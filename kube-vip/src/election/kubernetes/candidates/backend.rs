@@ -36,17 +36,17 @@ impl Election for Candidates {
         self.apply_config(config);
     }
 
-    /// Does the election's pending work before each plan. It resumes the postponed moves of addresses between Leases,
-    /// and brings the candidates in line with the registry, which records the Lease of each Service address.
+    /// Does the election's pending work before each plan. It resumes the postponed moves of addresses between Leases.
+    /// It then updates the candidates from the address registry, which records the Lease of each Service address.
     fn settle(&mut self, config: &Config) {
         self.resume_moves(config);
 
         let Some(registry) = &mut self.registry else { return };
-        // Stop waiting for the removed addresses that their owner has given up.
+        // An address that has left the configuration is tracked until its owner has given it up.
         registry.update_departures();
 
-        // If several Services share an address, one's Lease decides its owner. The others' Leases are "companions",
-        // which should go to that owner too.
+        // Several Services may share an address, each with its own Lease. One of those Leases decides the owner. The
+        // rest are "companions", which that owner should hold too.
         let mut ownership = registry.ownership.lock();
         ownership.set_silent_peers(&self.silent_peers);
         ownership.refresh();
@@ -55,7 +55,8 @@ impl Election for Candidates {
 
         // A Service's `leaseName` may name a shard or the main Lease, but must not affect who holds those.
         companion_participations.retain(|lease, _| {
-            let is_shard_or_main = self.shards.contains(lease) || self.key(lease) == MAIN_LEASE;
+            let is_shard_or_main =
+                self.shards.contains(lease) || self.lease_key(lease) == MAIN_LEASE;
             !is_shard_or_main
         });
 
@@ -63,10 +64,10 @@ impl Election for Candidates {
         self.sync_candidates(config);
     }
 
-    /// This host's role for each VIP. It follows from the role for the VIP's Lease, and from which Service addresses
-    /// the address registry has granted to this host.
+    /// Returns this host's role for each VIP. It follows from the role for the VIP's Lease, and from which Service
+    /// addresses the address registry has granted to this host.
     fn standings(&self, config: &Config) -> VipRoles {
-        let mut cache = self.roles.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.role_cache.lock().unwrap_or_else(PoisonError::into_inner);
         let grants = self.registry.as_ref().map(Registry::grants);
 
         let mut by_lease = BTreeMap::new();
@@ -74,7 +75,9 @@ impl Election for Candidates {
             by_lease.insert(lease.clone(), candidate.role());
         }
         // An address whose move to another Lease is postponed still follows its old Lease.
-        cache.update(by_lease, &self.postponed_moves.with_old_leases(config).vips, grants)
+        let effective_config = self.postponed_moves.with_old_leases(config);
+        // The cache derives the VIPs' roles, and reuses those whose inputs have not changed.
+        cache.update(by_lease, &effective_config.vips, grants)
     }
 
     fn holds(&self, lease: Option<&LeaseName>) -> bool {
@@ -89,6 +92,8 @@ impl Election for Candidates {
     /// The state that is common to all Leases, for planning and for the status.
     fn summary(&self) -> Summary {
         let now = Instant::now();
+        // Two kinds of timer can change the state: those for a lost link, and the wait for the owner of a removed
+        // address.
         let carrier_timeouts = self
             .candidates
             .values()
@@ -98,9 +103,11 @@ impl Election for Candidates {
 
         Summary {
             can_hand_over: self.candidates.values().any(Candidate::can_hand_over),
+            // Whether this host holds the main Lease.
             leads: self.candidates.get(&MAIN_LEASE).map(Candidate::owns),
             // An epoch counts how often a Lease has changed hands, so the first owner's is zero.
             first_epoch: 0,
+            // All hosts build their load balancing tables from the same seed.
             seed: Some(plan::seed(self.candidacy.seed.as_bytes())),
             notice: self.shard_count_warning().or_else(|| self.registry.as_ref()?.notice()),
             changes_in: carrier_timeouts.chain(departure_timeout).min(),
@@ -110,11 +117,11 @@ impl Election for Candidates {
     /// Decides for each Lease whether this host may own it: the host must not be leaving, and needs a working interface
     /// for at least one of the Lease's VIPs.
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
-        // With etcd, peers take over as soon as the lease ends, so the kernel must enforce the deadline (`fenced`). A
-        // Kubernetes Lease leaves the owner time to step down.
-        let store = &self.candidacy.by;
-        let needs_fence = matches!(store, ElectionStore::Etcd { .. });
-        self.is_eligible = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
+        // With etcd, peers take over as soon as the lease ends, so the kernel must enforce the deadline. A Kubernetes
+        // Lease leaves the owner time to step down.
+        let uses_etcd = matches!(self.candidacy.store(), ElectionStore::Etcd { .. });
+        let kernel_enforces_deadline = eligibility.fenced;
+        self.is_eligible = (kernel_enforces_deadline || !uses_etcd) && !eligibility.leaving;
 
         // An address whose move to another Lease is postponed still counts for its old Lease.
         let config = &*self.postponed_moves.with_old_leases(config);
@@ -161,14 +168,16 @@ impl Election for Candidates {
         self.failover_delay = failover_delay;
     }
 
-    /// At shutdown, marks the Leases that this host does not release at once, because the agent may soon be back. It
-    /// holds them for the failover delay. Only Leases whose move would end connections through the service proxy are
-    /// marked.
+    /// Prepares for a shutdown after which the agent may soon be back. It marks the Leases whose move would end
+    /// connections through the service proxy. This host keeps those for the failover delay instead of releasing them.
     fn expect_restart(&mut self, config: &Config) {
         let Some(costs) = &self.assignment.costs else { return };
 
-        // A Lease is held for a restart only through the API server. `kept` counts those that are owned without it.
-        let owns_all_through_api = self.agent_group().is_some_and(|group| group.report().kept == 0);
+        // Keeping a Lease for a restart needs the API server, so no Lease may currently be owned without it.
+        let owns_all_through_api = self.agent_group().is_some_and(|group| {
+            let leases_owned_without_api = group.report().kept;
+            leases_owned_without_api == 0
+        });
         // The fence must be able to end the ownership in the kernel early, in case the agent does not come back.
         if self.failover_delay.is_zero() || !owns_all_through_api || !self.fence.can_shorten() {
             return;
@@ -186,12 +195,14 @@ impl Election for Candidates {
         }
     }
 
+    /// Whether `vip` has passed conflict detection on some node. `None` if the main Lease does not track this address.
     fn is_verified(&self, vip: &IpAddr) -> Option<bool> {
         self.verified.get(vip)
     }
 
+    /// Records that all of the main Lease's VIPs except `vips` have passed conflict detection on this host.
     fn set_unverified(&mut self, vips: &BTreeSet<IpAddr>) {
-        self.verified.mark(|vip| !vips.contains(vip));
+        self.verified.mark_passed(|vip| !vips.contains(vip));
     }
 
     fn tick<'a>(&'a mut self, config: &'a Config, _ports: &'a ServicePorts) -> BoxFuture<'a, ()> {

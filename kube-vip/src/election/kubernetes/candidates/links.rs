@@ -19,13 +19,13 @@ use crate::view::VipRole;
 struct LeaseLinks<'a> {
     /// Whether each has a carrier.
     interfaces: BTreeMap<&'a str, bool>,
-    /// Whether any has one; `None` if this host cannot serve the Lease at all.
-    has_carrier: Option<bool>,
+    /// Whether any has a carrier; `None` if this host cannot serve the Lease at all.
+    carrier_if_servable: Option<bool>,
 }
 
 impl LeaseLinks<'_> {
     fn without_addresses(has_carrier: bool) -> Self {
-        Self { interfaces: BTreeMap::new(), has_carrier: Some(has_carrier) }
+        Self { interfaces: BTreeMap::new(), carrier_if_servable: Some(has_carrier) }
     }
 
     /// Whether the Lease has several interfaces, and one of them is down.
@@ -45,7 +45,7 @@ impl LeaseLinks<'_> {
         let mut longest = Duration::ZERO;
         for &name in self.interfaces.keys() {
             if let Some(link) = eligibility.links.get(name) {
-                longest = longest.max(group.dead_port_detection_time(link.index));
+                longest = longest.max(group.dead_link_detection_time(link.index));
             }
         }
         longest
@@ -81,11 +81,11 @@ impl Candidates {
             };
             candidate.carrier.set_failover_delay(delay, owns);
 
-            // Tell the other agents of a lost link, and learn whether all of them have lost one too. A handover then
-            // gains nothing.
+            // Tell the other agents whether a link is lost here. If each of them has lost one too, a handover gains
+            // nothing.
             if let Some(group) = &group {
                 let is_lost_everywhere =
-                    group.share_lost_link(lease.as_ref(), links.has_lost_link());
+                    group.report_and_compare_lost_link(lease.as_ref(), links.has_lost_link());
                 if owns && is_lost_everywhere {
                     candidate.carrier.postpone_handover(now);
                 }
@@ -93,10 +93,12 @@ impl Candidates {
 
             // Only an owner has a Lease to hand over, and only to a peer that is alive.
             let has_successor = owns && has_live_peer;
-            let may_own = update_may_own(candidate, &links, has_successor, now);
-            // A stopping agent is not eligible, but keeps the Leases for which it expects to be restarted.
-            let is_competing = self.is_eligible || candidate.restart_grace.is_some();
-            candidate.set_eligible(is_competing && may_own);
+            let links_allow_ownership =
+                record_links_and_check(candidate, &links, has_successor, now);
+            // A stopping agent is not eligible. It still keeps a Lease that is marked for its restart.
+            let is_kept_for_restart = candidate.restart_grace.is_some();
+            let is_competing = self.is_eligible || is_kept_for_restart;
+            candidate.set_eligible(is_competing && links_allow_ownership);
         }
     }
 
@@ -108,18 +110,19 @@ impl Candidates {
     ) -> BTreeMap<Option<&'a LeaseName>, LeaseLinks<'a>> {
         let mut by_lease = BTreeMap::<_, LeaseLinks<'_>>::new();
         for vip in elected_vips(config) {
+            // A Lease starts as unservable (`None`), until this host has an interface for one of its VIPs.
             let links = by_lease.entry(vip.lease()).or_default();
             if let Some(name) = config.interface_for(vip) {
                 let is_up = eligibility.has_carrier(name);
                 links.interfaces.insert(name, is_up);
-                let is_earlier_one_up = links.has_carrier == Some(true);
-                links.has_carrier = Some(is_up || is_earlier_one_up);
+                let is_any_earlier_interface_up = links.carrier_if_servable == Some(true);
+                links.carrier_if_servable = Some(is_up || is_any_earlier_interface_up);
             }
         }
 
-        // One VIP that this host cannot serve rules out its whole Lease, which `has_carrier: None` stands for.
+        // One VIP that this host cannot serve makes its whole Lease unservable again.
         for vip in eligibility.unservable.iter().filter_map(|address| config.vips.get(address)) {
-            by_lease.entry(vip.lease()).or_default().has_carrier = None;
+            by_lease.entry(vip.lease()).or_default().carrier_if_servable = None;
         }
 
         // A Service that waits for an address from DHCP has no VIP yet, but needs a node with its interface. That
@@ -141,9 +144,13 @@ impl Candidates {
 
 /// Records the state of a Lease's `links` in its `candidate`, and returns whether they let this host own the Lease.
 ///
-/// The result is normally false once all links have been down for a grace period. It is also false for a while after
-/// one link has failed, so that a successor can take the Lease.
-fn update_may_own(
+/// They do not in these cases:
+///
+/// * This host cannot serve the Lease at all.
+/// * All links have been down for the grace period, unless the policy allows an owner without a carrier.
+/// * One link has just failed, and a successor is given time to take the Lease.
+/// * This host is a standby whose carrier has just returned.
+fn record_links_and_check(
     candidate: &mut Candidate,
     links: &LeaseLinks<'_>,
     has_successor: bool,
@@ -153,9 +160,8 @@ fn update_may_own(
     let has_other_owner = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
     let carrier = &mut candidate.carrier;
 
-    let is_eligible = match links.has_carrier {
+    let is_eligible = match links.carrier_if_servable {
         Some(is_up) => carrier.update_eligibility(is_up, has_other_owner, now),
-        // This host cannot serve the Lease at all.
         None => false,
     };
     let is_handing_over = carrier.update_handover(&links.interfaces, has_successor, now);

@@ -24,10 +24,10 @@ impl Candidates {
             return;
         }
 
-        // An agent with an unhealthy server waits for others to take the Lease. The agents tell each other who is
-        // waiting, so that they do not wait in vain if all servers are unhealthy.
+        // Turn on the announcements in which each agent says whether it is waiting for others to take the Lease.
+        // Without them, all would wait for each other if all servers were unhealthy.
         if let Some(group) = self.agent_group() {
-            group.announce_waiting();
+            group.enable_waiting_announcements();
         }
 
         let check_results = priority.health;
@@ -47,41 +47,42 @@ impl Candidates {
             main.set_participation(participation);
         }
 
-        let has_changed = self.server_participation != participation;
+        let has_changed = self.health_check_verdict != participation;
         if has_changed && participation == Participation::Leaves {
             warn!(
                 "the local API server failed its health check; releasing the VIP to another node"
             );
         }
-        self.server_participation = participation;
+        self.health_check_verdict = participation;
     }
 
     /// Steers the main Lease towards the node that `cp_preferred_node` names. The preference applies only while the
-    /// health check of this node's API server lets it compete; otherwise `server_participation` decides.
+    /// health check of this node's API server lets the node compete.
     pub(super) fn apply_preference(&mut self, config: &Config) {
         let Some(preferred) = &config.features.preferred_node else { return };
         let Some(main) = self.candidates.get(&MAIN_LEASE) else { return };
 
         let holder = main.holder();
         let placement = &self.assignment.placement;
-        let store = &self.candidacy.by;
+        let forwards_without_proxy = placement.forwards;
         let situation = Situation {
-            host: store.node(),
+            host: self.candidacy.store().node(),
             holder: holder.as_deref(),
             is_preferred_down: self
                 .agent_group()
                 .is_some_and(|group| group.is_silent(&preferred.name)),
             // Connections survive a handover only if this node forwards them without the service proxy, and is
             // connected to the preferred node's agent.
-            can_hand_over: placement.forwards && placement.peers.contains(&preferred.name),
+            can_hand_over: forwards_without_proxy && placement.peers.contains(&preferred.name),
         };
         let participation = self.preference.participation(preferred, situation, Instant::now());
 
-        let may_compete = self.server_participation == Participation::Takes;
+        // `Takes` means competing without restriction. Any other verdict overrides the preference.
+        let may_compete = self.health_check_verdict == Participation::Takes;
         if may_compete {
             main.set_participation(participation);
         } else {
-            main.set_participation(self.server_participation);
+            main.set_participation(self.health_check_verdict);
         }
     }
 }

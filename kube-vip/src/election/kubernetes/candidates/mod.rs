@@ -45,7 +45,7 @@ pub struct Candidates {
     /// By Lease name; the main Lease has the key `None`.
     candidates: BTreeMap<LeaseKey, Candidate>,
     lease_vips: LeaseVips,
-    roles: Mutex<RoleCache>,
+    role_cache: Mutex<RoleCache>,
     registry: Option<Registry>,
     /// `None` with etcd or `vip_strictlease`.
     group: Option<GroupTasks>,
@@ -67,7 +67,8 @@ pub struct Candidates {
     /// The checks whose backend accepts no connections.
     unreachable: BTreeSet<Check>,
     silent_peers: BTreeSet<String>,
-    server_participation: Participation,
+    /// How the health of this node's API server lets it compete for the main Lease.
+    health_check_verdict: Participation,
     preference: Preference,
     /// Time of the main loop's last iteration.
     heartbeat: watch::Receiver<Instant>,
@@ -91,8 +92,8 @@ impl Candidates {
         Self::in_group(config, candidacy, fence, link_down_policy, links, heartbeat, None)
     }
 
-    /// Like [`Self::new`], with an optional `group` through which the agents talk to each other directly. They can then
-    /// keep and take over Leases while the API server is down.
+    /// Creates the election like [`Self::new`], with an optional `group` through which the agents talk to each other
+    /// directly. They can then keep and take over Leases while the API server is down.
     pub(crate) fn in_group(
         config: &Config,
         candidacy: Candidacy,
@@ -112,13 +113,20 @@ impl Candidates {
             candidacy.services.iter().flat_map(|services| services.leases.names()).collect();
 
         let advertised_shard_count = watch_shard_count(&candidacy, &shared_watch);
-        let store = &candidacy.by;
+        let store = candidacy.store();
         let mut registry = None;
-        if let ElectionStore::Lease { settings: main, .. } = store
-            && let Some(settings) = candidacy.registry.clone()
+        if let ElectionStore::Lease { settings: main_settings, .. } = store
+            && let Some(registry_settings) = candidacy.registry.clone()
         {
             let group = group.as_ref().map(|tasks| tasks.handle.clone());
-            registry = Some(Registry::start(settings, main, config, fence.clone(), links, group));
+            registry = Some(Registry::start(
+                registry_settings,
+                main_settings,
+                config,
+                fence.clone(),
+                links,
+                group,
+            ));
         }
 
         let mut candidates = Self {
@@ -126,7 +134,7 @@ impl Candidates {
             fence,
             candidates: BTreeMap::new(),
             lease_vips: LeaseVips::default(),
-            roles: Mutex::default(),
+            role_cache: Mutex::default(),
             registry,
             group,
             verified: Verified::default(),
@@ -142,7 +150,7 @@ impl Candidates {
             server_history: LocalServer::default(),
             unreachable: BTreeSet::new(),
             silent_peers: BTreeSet::new(),
-            server_participation: Participation::default(),
+            health_check_verdict: Participation::default(),
             preference: Preference::default(),
             heartbeat,
             advertised_shard_count,
@@ -170,8 +178,9 @@ impl Candidates {
         Self::new(config, candidacy, fence, link_down_policy, links, heartbeat)
     }
 
-    fn key(&self, lease: &LeaseName) -> LeaseKey {
-        self.candidacy.by.key(lease.clone())
+    /// The key of `lease` in the map of candidates: its name, or `None` for the main Lease.
+    fn lease_key(&self, lease: &LeaseName) -> LeaseKey {
+        self.candidacy.store().key(lease.clone())
     }
 
     /// Applies `config`: moves VIPs between Leases, and starts or stops candidates, without affecting other Leases. An
@@ -182,6 +191,7 @@ impl Candidates {
             group.configure(config);
         }
         let has_registry = self.registry.is_some();
+        // Regroup the VIPs by Lease.
         self.lease_vips.configure(&config.vips, has_registry);
 
         // A VIP ends under its old Lease before it starts under the new one.
@@ -192,12 +202,13 @@ impl Candidates {
             registry.configure(config);
         }
 
-        // The main Lease records which of its VIPs have passed conflict detection.
-        let uses_kubernetes_leases = matches!(self.candidacy.by, ElectionStore::Lease { .. });
+        // The main Lease records which of its VIPs have passed conflict detection, so track those VIPs.
+        let uses_kubernetes_leases = matches!(self.candidacy.store(), ElectionStore::Lease { .. });
         if uses_kubernetes_leases {
             let main_vips = self.lease_vips.vips_of(&MAIN_LEASE);
             self.verified.configure(main_vips.iter());
         }
+        // Update the inputs for deciding which node should hold each Service Lease.
         self.update_assignment(config);
 
         self.sync_candidates(config);
@@ -206,8 +217,10 @@ impl Candidates {
         }
     }
 
-    /// Updates what decides on which node each Service Lease belongs. Must run while the candidates of the previous
-    /// configuration still exist, because their holders show where the addresses are now.
+    /// Updates the inputs for choosing each Service Lease's node: the Lease's node rules, and the current owners of the
+    /// addresses that have moved to it.
+    ///
+    /// Must run while the candidates of the previous configuration still exist, because they know those owners.
     fn update_assignment(&mut self, config: &Config) {
         self.assignment.dedicated_leases = dedicated_leases(config, &self.shards);
         self.assignment.previous_owners.configure(
@@ -220,8 +233,9 @@ impl Candidates {
 
     /// Completes the moves of addresses to other Leases that were postponed because their owner had stopped answering.
     ///
-    /// The old Lease must fail over first, or the address would stay blocked until that Lease expires. So a move
-    /// proceeds once the address has a live owner under its old Lease again, or after a timeout.
+    /// The address registry frees such an address only when its old Lease is taken over or expires, and a takeover is
+    /// faster. So a move proceeds once the election for the old Lease (its `candidate`) has a live owner again, or
+    /// after a timeout.
     fn resume_moves(&mut self, config: &Config) {
         if self.postponed_moves.is_empty() {
             return;
@@ -260,10 +274,10 @@ impl Candidates {
 
         let is_sharded = self.advertised_shard_count.is_some();
         if is_sharded {
-            wanted.extend(self.shards.iter().map(|lease| self.key(lease)));
+            wanted.extend(self.shards.iter().map(|lease| self.lease_key(lease)));
         }
         if let Some(registry) = &self.registry {
-            wanted.extend(registry.ownership.lock().leases().map(|lease| self.key(lease)));
+            wanted.extend(registry.ownership.lock().leases().map(|lease| self.lease_key(lease)));
         }
 
         // An unused Lease is still needed while a peer claims an address under it, in case that peer dies.
@@ -277,7 +291,7 @@ impl Candidates {
         let are_shards_taken = TakenLeases::of(config).services;
         if are_shards_taken {
             for lease in &self.shards {
-                wanted.remove(&self.key(lease));
+                wanted.remove(&self.lease_key(lease));
             }
         }
         wanted
@@ -290,21 +304,21 @@ impl Candidates {
         self.stop_unwanted(&wanted);
 
         // The index of Services is built only if a new candidate needs it.
-        let mut services = None;
+        let mut service_index = None;
         for lease in wanted {
             if self.candidates.contains_key(&lease) {
                 continue;
             }
 
-            // Derive this Lease's election settings from those of the main Lease.
-            let main_store = self.candidacy.by.clone();
+            // A store has the backend and the settings of one election. Derive this Lease's from the main Lease's.
+            let main_store = self.candidacy.store().clone();
             let shards = self.assignment.rebalancer.as_ref().map(Rebalancer::shards);
             let mut store = main_store.for_lease(lease.as_ref(), &self.shared_watch, shards);
             // A Service's own Lease names the Service, so that Kubernetes deletes the two together.
             if let ElectionStore::Lease { settings, .. } = &mut store
                 && let Some(lease) = &lease
             {
-                let services = services.get_or_insert_with(|| services_by_lease(config));
+                let services = service_index.get_or_insert_with(|| services_by_lease(config));
                 settings.service = services.get(lease).cloned();
             }
 
@@ -332,26 +346,34 @@ impl Candidates {
         }
     }
 
-    /// Starts campaigning for a Lease; `None` is the main one.
+    /// Starts campaigning for `lease`, with the election settings in `store`. `None` is the main Lease.
     fn start_candidate(
         &self,
         config: &Config,
         store: ElectionStore,
         lease: Option<&LeaseName>,
     ) -> Candidate {
-        let guard = self.shard_count_guard(&store);
-        let needs_shard_check = guard.is_some();
-        let writer = self.new_ownership_writer(lease, needs_shard_check);
-        let carrier = Carrier::new(self.link_down_policy);
+        let shard_guard = self.shard_count_guard(&store);
+        let needs_shard_check = shard_guard.is_some();
+        let ownership_writer = self.new_ownership_writer(lease, needs_shard_check);
+        let carrier_history = Carrier::new(self.link_down_policy);
         let is_eligible = self.is_eligible && has_local_interface(config, lease);
         let heartbeat = self.heartbeat.clone();
         let group = self.agent_group().map(AgentGroup::shared_group);
 
-        let candidate =
-            Candidate::start(store, writer, guard, carrier, is_eligible, heartbeat, group);
+        let candidate = Candidate::start(
+            store,
+            ownership_writer,
+            shard_guard,
+            carrier_history,
+            is_eligible,
+            heartbeat,
+            group,
+        );
         candidate.set_defers_to_others(self.defers_to_others);
 
-        // For the Lease of a single Service or pool, defer to other nodes until `assign_leases` has placed it.
+        // `assign_leases` has not yet chosen a node for the Lease of a single Service or pool. Until it has, wait for
+        // other nodes to take that Lease first.
         let is_dedicated = lease.is_some_and(|lease| !self.shards.contains(lease));
         if is_dedicated {
             candidate.set_participation(Participation::Waits);
@@ -387,16 +409,18 @@ impl Candidates {
         }
     }
 
+    /// Tells each Lease's candidate whether to compete for it, to give other nodes a head start, or to release it.
     fn set_participations(&self, participations: BTreeMap<LeaseName, Participation>) {
         for (lease, participation) in participations {
-            if let Some(candidate) = self.candidates.get(&self.candidacy.by.key(lease)) {
+            if let Some(candidate) = self.candidates.get(&self.candidacy.store().key(lease)) {
                 candidate.set_participation(participation);
             }
         }
     }
 
-    /// The checks that keep this host from overlapping with nodes that spread the Service addresses over another number
-    /// of Leases (`svc_leases`). `None` unless the Lease in `store` is one of these shards.
+    /// Creates the checks that prevent two owners of an address when nodes disagree about `svc_leases`. That is the
+    /// number of Leases (shards) over which the Service addresses are spread. Returns `None` unless the Lease in
+    /// `store` is a shard.
     fn shard_count_guard(&self, store: &ElectionStore) -> Option<ShardGuard> {
         let ElectionStore::Lease { settings, .. } = store else { return None };
         let leases = self.assignment.rebalancer.as_ref()?.shards();
@@ -409,8 +433,8 @@ impl Candidates {
 
         // Any shard but the first may be held only while the first one advertises this host's number of shards.
         let required_count = match &self.advertised_shard_count {
-            Some(first_shard) if settings.lease != leases.first => {
-                Some(RequiredCount { number: leases.number, first_shard: first_shard.clone() })
+            Some(advertised) if settings.lease != leases.first => {
+                Some(RequiredCount { own: leases.number, advertised: advertised.clone() })
             }
             _ => None,
         };
@@ -420,24 +444,26 @@ impl Candidates {
     /// Decides for each Service Lease whether this host takes, waits for or leaves it (its participation), and tells
     /// its candidate.
     fn assign_leases(&mut self) {
-        // A node of last resort, such as a cordoned one, leaves no Lease to a peer that is silent or has lost the API
-        // server.
+        // Even a node of last resort, such as a cordoned one, is a better owner than a peer that is silent or has lost
+        // the API server.
         let unfit = self.unfit_peers();
         if let Some(rebalancer) = &mut self.assignment.rebalancer {
             rebalancer.unfit_peers = unfit;
         }
 
-        let store = &self.candidacy.by;
-        let current_holder =
-            |lease: &LeaseName| self.candidates.get(&store.key(lease.clone()))?.holder();
+        let store = self.candidacy.store();
+        let current_holder = |lease: &LeaseName| {
+            let map_key = store.key(lease.clone());
+            self.candidates.get(&map_key)?.holder()
+        };
         let participations = self.assignment.participations(store, current_holder);
         self.set_participations(participations);
     }
 
-    /// The peers that this node must not leave its Leases to, because they are silent or have lost the API server.
+    /// The peers that this node must not hand its Leases to, because they are silent or have lost the API server.
     ///
-    /// This matters only on a node that should own addresses as a last resort, such as a cordoned one. Any other node
-    /// competes anyway, and wins against those peers.
+    /// The set is empty unless this node should own addresses only as a last resort, for example because it is
+    /// cordoned. Only such a node stands back for all of its peers.
     fn unfit_peers(&self) -> BTreeSet<String> {
         let is_last_resort =
             self.assignment.rebalancer.as_ref().is_some_and(Rebalancer::is_last_resort);
@@ -474,7 +500,7 @@ fn watch_shard_count(
     candidacy: &Candidacy,
     shared_watch: &SharedWatch,
 ) -> Option<watch::Receiver<Option<ShardCount>>> {
-    let ElectionStore::Lease { settings: main, .. } = &candidacy.by else { return None };
+    let ElectionStore::Lease { settings: main, .. } = candidacy.store() else { return None };
     let shards = &candidacy.services.as_ref()?.leases;
     if shards.number <= 1 {
         return None;

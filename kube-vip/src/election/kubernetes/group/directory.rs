@@ -50,8 +50,8 @@ impl Agent {
         } else if let Some(source) = source
             && self.last_message.is_some()
         {
-            // Older versions list none, so the frame's source is used instead. That needs an earlier message, whose
-            // sequence number shows that this one is not a neighbour's replay.
+            // Older versions list none, so the frame's source is used instead. A neighbour could replay a message from
+            // its own MAC address. The caller rejects replays by sequence number, but only once it has seen a message.
             vec![source]
         } else {
             return;
@@ -124,20 +124,22 @@ impl Directory {
         self.agents.insert(node.to_owned(), agent);
     }
 
+    /// The Node annotation in which agents of this kind publish their key and port. Agents for Services have their own,
+    /// because they may share a node with an agent for the control plane.
     fn annotation_name(&self) -> &'static str {
         if self.has_services { SERVICES_PEER } else { PEER }
     }
 
     /// Updates the known agents from the annotations of the Nodes.
     ///
-    /// Two kinds of agent stay known without an annotation. One that has stopped and removed its annotation may start
-    /// again during an API outage. One whose Node was deleted stays while it holds a Lease (`is_holder`), since its
+    /// An agent is not forgotten just because its annotation is gone: it may have stopped, and start again during an
+    /// API outage. It is forgotten when its Node is deleted, but not while it holds a Lease (`is_holder`), since its
     /// host is usually switched off next.
     pub(super) fn read_nodes(&mut self, nodes: &Nodes, is_holder: impl Fn(&str) -> bool) {
         // `read_node` sets this again if an agent still publishes no key.
         self.node_without_key = None;
 
-        // Only agents that serve Services are listed on Nodes. The others list themselves on the main Lease.
+        // The Nodes show which agents exist only if those serve Services. Other agents register on the main Lease.
         if self.has_services {
             self.agents.retain(|name, _| nodes.contains_key(name) || is_holder(name));
             // Reset the flag. `read_node` then sets it for each agent that should be running.
@@ -155,7 +157,7 @@ impl Directory {
     /// Does nothing without a valid annotation.
     fn read_node(&mut self, name: &str, node: &Node) {
         let Some(text) = node.peers.get(self.annotation_name()) else { return };
-        // The field `claims` has the public key that verifies the agent's claims to Leases.
+        // The annotation's field `claims` holds the agent's public key.
         let Ok(PeerAnnotation { claims: public_key, port, .. }) = serde_json::from_str(text) else {
             return;
         };
@@ -168,10 +170,10 @@ impl Directory {
                 self.insert(name, contact, should_be_running);
             }
         } else if name != self.node {
-            // An agent without a key sends no claims, and takes any Lease that has expired. Record it, because the
-            // others then cannot keep a Lease without the API server. That does not matter if its Node is not ready,
-            // because it has then lost the API server too.
+            // An agent without a key sends no messages, so it is no member of the group.
             self.agents.remove(name);
+            // Such an agent takes any expired Lease, so no other agent can keep a Lease without the API server. A Node
+            // that is not ready is harmless, because it has lost the API server too.
             if node.ready && self.node_without_key.is_none() {
                 self.node_without_key = Some(name.to_owned());
             }
@@ -192,7 +194,7 @@ impl Directory {
         }
     }
 
-    /// Passes the known agents to the election `group`, with the reason, if any, why it could not work without the API
+    /// Passes the known agents to the election `group`. Also tells it of any obstacle to electing without the API
     /// server.
     pub(super) fn apply_to(&self, group: &mut Group) {
         let members = self.agents.iter().map(|(node, agent)| (node.clone(), agent.is_expected));

@@ -1,5 +1,6 @@
 //! Asks the link whether a node answers for a Lease's addresses, and whether this host receives at all.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
@@ -140,11 +141,12 @@ impl LinkChecker {
         self.checks.iter().map(|check| check.due).fold(closes_at, Duration::min)
     }
 
-    /// Advances the checks of who answers for a Lease's addresses: sends the probes that are due on `links`, and
-    /// returns the outcomes of the checks that have finished. Without any check, it closes the socket after a while.
+    /// Advances the running checks, each of which probes for hosts that use a Lease's addresses. Sends the probes that
+    /// are due on `links`, and returns the outcomes of the finished checks. Without any check, it closes the socket
+    /// after a while.
     ///
-    /// A check stops probing after an answer that `is_from_node`. An address that `is_vip` is never asked as a
-    /// neighbour.
+    /// `is_from_node` recognises an answer from a cluster node, which ends a check's probing. `is_vip` recognises the
+    /// VIPs, which are skipped when neighbours are asked for a sign of life.
     pub(super) async fn poll(
         &mut self,
         links: &[Link],
@@ -211,14 +213,17 @@ impl LinkChecker {
     }
 
     /// Sends ARP or neighbour discovery requests to a few neighbours on `links`, to learn whether this host still
-    /// receives there. Returns whether any neighbour is known, or `None` if there is no socket for the answers.
-    pub(super) async fn search(
+    /// receives there. The answers arrive later.
+    ///
+    /// Returns `Some(true)` if there is a neighbour that should answer, `Some(false)` if there is none, and `None` if
+    /// the socket could not be opened.
+    pub(super) async fn probe_neighbours(
         &mut self,
         links: &[Link],
         is_excluded: impl Fn(&IpAddr) -> bool,
     ) -> Option<bool> {
         self.keep_socket_open(links);
-        // Without a socket, no answer could be heard.
+        // Return `None` here if there is no socket, since no answer could be heard.
         self.socket.as_ref()?;
         Some(self.ask_neighbours(links, is_excluded).await)
     }
@@ -233,10 +238,11 @@ impl LinkChecker {
     }
 
     /// Sends ARP or neighbour discovery requests to up to [`NEIGHBOURS_PER_ROUND`] neighbours, whose answers would
-    /// prove that this host receives on the link.
+    /// prove that this host receives on the link. `is_excluded` names the addresses to skip, such as VIPs and the
+    /// cluster's nodes.
     ///
-    /// Returns whether any neighbour is known that is not excluded: a gateway, or a resolved one that is not
-    /// link-local.
+    /// Returns whether a host outside the cluster should answer: a gateway, or another neighbour with a known MAC
+    /// address.
     async fn ask_neighbours(
         &mut self,
         links: &[Link],
@@ -253,14 +259,14 @@ impl LinkChecker {
             find_link(links, neighbour.interface).is_some() && !is_excluded(&neighbour.address)
         });
 
-        // Gateways come first, then the last neighbour heard, then resolved ones at random. `false` sorts first.
+        // Gateways come first, then the last neighbour heard, then resolved ones. Ties are broken at random.
         let random = RandomState::new();
         let last_heard = self.last_heard_neighbour.take();
         known.sort_by_key(|neighbour| {
             let is_gateway = self.gateways.contains(&neighbour.address);
             let is_last_heard = Some(neighbour.address) == last_heard;
             let tie_breaker = random.hash_one(neighbour.address);
-            (!is_gateway, !is_last_heard, !neighbour.is_resolved, tie_breaker)
+            (Reverse((is_gateway, is_last_heard, neighbour.is_resolved)), tie_breaker)
         });
 
         for neighbour in known.iter().take(NEIGHBOURS_PER_ROUND) {
@@ -359,14 +365,17 @@ fn is_ipv6_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
-/// Returns whether the probe has left.
+/// Sends an ARP or neighbour discovery probe for `address`, and returns whether it was sent. `socket` is `None` if it
+/// could not be opened.
 fn send_probe(socket: Option<&AsyncPacketSocket>, link: &Link, address: IpAddr) -> bool {
     let Some(socket) = socket else { return false };
     socket.send(link.index, &frames::probe(link.mac, address)).is_ok()
 }
 
-/// Whether `mac` belongs to an interface of this host. The macvlan of an address from DHCP does not count, because
-/// another owner would have the same MAC address.
+/// Whether `mac` belongs to an interface of this host, and to no other host.
+///
+/// Macvlans do not count. A VIP from DHCP has a macvlan with a fixed MAC address, which any node that owns the VIP
+/// uses.
 fn is_own_mac(links: &Links, mac: Mac) -> bool {
     links.values().any(|link| link.mac == mac && link.kind != "macvlan")
 }

@@ -12,16 +12,16 @@ use kube_vip_kubernetes::lease::Liveness;
 use crate::view::DeadLinks;
 
 /// Slightly less than the interval of the agents' heartbeats.
-const ROUND: Duration = cadence::rounds(0.9);
+const HEARTBEAT_PERIOD: Duration = cadence::rounds(0.9);
 
-/// A peer or neighbour is lost after this many rounds without it.
-const MISSED_ROUNDS: u32 = 3;
+/// A peer or neighbour is lost after this many missed heartbeats or unanswered requests.
+const MAX_MISSES: u32 = 3;
 
 /// The first two requests to the neighbours have this long for their answers.
 const RETRY_INTERVAL: Duration = cadence::RETRY.saturating_mul(2);
 
-/// The mean time until [`MISSED_ROUNDS`] messages are missed.
-const SLOW_DETECTION_TIME: Duration = cadence::rounds(MISSED_ROUNDS as f64 - 0.5);
+/// The mean time until [`MAX_MISSES`] messages are missed.
+const SLOW_DETECTION_TIME: Duration = cadence::rounds(MAX_MISSES as f64 - 0.5);
 
 /// All peers are judged whenever a message arrives.
 const MAX_PEERS: usize = 256;
@@ -58,9 +58,9 @@ struct PeerLink {
 enum Presence {
     Present,
     Overdue,
-    Lost,
+    LostOnLink,
     /// It is not known to live on another link either.
-    Absent,
+    HostMayBeDown,
 }
 
 /// The state of this host's connection to one link.
@@ -77,14 +77,14 @@ struct Search {
     due: Duration,
     unanswered_requests: u32,
     has_neighbours: bool,
-    is_answered: bool,
+    was_ever_answered: bool,
 }
 
 impl LinkWatch {
     /// Records that a message from the peer `node` has arrived on `link`.
     ///
     /// A peer sends each heartbeat on all its links. So the message counts as a missed heartbeat on its other links, at
-    /// most once per [`ROUND`], until it arrives there too.
+    /// most once per [`HEARTBEAT_PERIOD`], until it arrives there too.
     pub(super) fn hear_peer(&mut self, now: Duration, node: &str, link: u32) {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(node) {
             return;
@@ -93,8 +93,10 @@ impl LinkWatch {
         let peer = self.peers.entry(node.to_owned()).or_default();
         peer.last_message = now;
         // Count a miss on every link, and then reset the one on which the message has arrived.
-        for peer_link in
-            peer.links.values_mut().filter(|peer_link| peer_link.last_counted_at + ROUND <= now)
+        for peer_link in peer
+            .links
+            .values_mut()
+            .filter(|peer_link| peer_link.last_counted_at + HEARTBEAT_PERIOD <= now)
         {
             peer_link.missed_heartbeats = peer_link.missed_heartbeats.saturating_add(1);
             peer_link.last_counted_at = now;
@@ -105,12 +107,13 @@ impl LinkWatch {
     /// Records that some other host was heard on `link`, which shows that this host's own connection to it works.
     pub(super) fn hear_neighbour(&mut self, link: u32) {
         if let Some(search) = self.neighbour_searches.get_mut(&link) {
-            search.is_answered = true;
+            search.was_ever_answered = true;
             search.unanswered_requests = 0;
         }
     }
 
-    /// The links whose neighbours must be asked now. Each result goes to [`Self::record_search`].
+    /// The links on which it is time to search for any live host, by sending ARP or neighbour discovery requests.
+    /// Report each attempt to [`Self::record_search`].
     pub(super) fn due_searches(&self, now: Duration) -> Vec<u32> {
         self.neighbour_searches
             .iter()
@@ -127,8 +130,8 @@ impl LinkWatch {
         search.unanswered_requests = search.unanswered_requests.saturating_add(1);
 
         // The first requests follow each other quickly, so that a dead link is noticed soon.
-        let is_urgent = !search.is_answered && search.unanswered_requests < MISSED_ROUNDS;
-        search.due = now + if is_urgent { RETRY_INTERVAL } else { ROUND };
+        let is_urgent = !search.was_ever_answered && search.unanswered_requests < MAX_MISSES;
+        search.due = now + if is_urgent { RETRY_INTERVAL } else { HEARTBEAT_PERIOD };
     }
 
     /// Estimates how long it took to notice that this host's dead links had failed; zero if there are none.
@@ -165,11 +168,11 @@ impl LinkWatch {
         probes: impl Fn(&str) -> Option<Probes>,
     ) -> &DeadLinks {
         let mut presence_by_link = BTreeMap::<u32, BTreeMap<String, Presence>>::new();
-        // Forget the peers that have left, and collect for each link whether the others are still reachable there.
+        // This one pass does two things: it fills `presence_by_link`, and drops the peers that have left.
         self.peers.retain(|node, peer| {
             let Some(probes) = probes(node) else { return false };
-            // A `ROUND` is slightly shorter than the interval of the heartbeats, so allow one more.
-            let is_heard = now < peer.last_message + ROUND * (MISSED_ROUNDS + 1);
+            // `HEARTBEAT_PERIOD` is slightly shorter than the real interval, so allow one more.
+            let is_heard = now < peer.last_message + HEARTBEAT_PERIOD * (MAX_MISSES + 1);
             peer.links.retain(|link, _| links.contains(link));
             for (link, peer_link) in &mut peer.links {
                 let presence = peer_link.update_presence(*link, &probes, is_heard);
@@ -206,7 +209,7 @@ impl LinkWatch {
 
         for (node, presence) in peers {
             let is_peer_at_fault = own_link == OwnLink::Works || previous.has_peer(node, link);
-            if *presence == Presence::Lost && is_peer_at_fault {
+            if *presence == Presence::LostOnLink && is_peer_at_fault {
                 self.dead_links.peers.entry(node.clone()).or_default().insert(link);
             }
         }
@@ -217,28 +220,28 @@ impl LinkWatch {
     /// It works if any of the `peers` is heard there. If they are lost, this function starts a search for other hosts
     /// on the link, and judges by whether those answer.
     fn judge_own_link(&mut self, link: u32, peers: &BTreeMap<String, Presence>) -> OwnLink {
-        let lost_peers = count_peers(peers, Presence::Lost);
+        let lost_peers = count_peers(peers, Presence::LostOnLink);
         let hears_peer = count_peers(peers, Presence::Present) > 0;
         if hears_peer || lost_peers == 0 {
             self.neighbour_searches.remove(&link);
             return if hears_peer { OwnLink::Works } else { OwnLink::Unknown };
         }
 
-        // Start no new search while some peer is late but not yet lost.
+        // Start no new search while some peer has missed only a few heartbeats, and may yet be heard.
         let has_overdue_peer = count_peers(peers, Presence::Overdue) > 0;
         if has_overdue_peer && !self.neighbour_searches.contains_key(&link) {
             return OwnLink::Unknown;
         }
 
+        // A new entry starts the search, because it is due at once.
         let search = self.neighbour_searches.entry(link).or_default();
-        let has_timed_out = search.unanswered_requests >= MISSED_ROUNDS;
-        // Silence blames this host only if at least two other hosts should have answered. With one peer and no
-        // neighbour, nothing tells which side has failed. This host's link then counts as working, so the peer is
-        // blamed.
+        let has_timed_out = search.unanswered_requests >= MAX_MISSES;
+        // Silence blames this host only if at least two other hosts should have answered.
         let knows_several_hosts = search.has_neighbours || lost_peers > 1;
         if has_timed_out && knows_several_hosts {
             OwnLink::Dead
-        } else if search.is_answered || has_timed_out {
+        } else if search.was_ever_answered || has_timed_out {
+            // After a timeout with one peer and no neighbour, either side may have failed. The peer gets the blame.
             OwnLink::Works
         } else {
             OwnLink::Unknown
@@ -257,9 +260,6 @@ fn any_other_link_is(probes: &Probes, link: u32, wanted: Liveness) -> bool {
 impl PeerLink {
     /// Decides whether the peer is still reachable on `link`, from its probes and missed heartbeats. `is_heard` says
     /// whether it has recently sent a message on any link.
-    ///
-    /// `Overdue` means that it is late on this link, and `Lost` that it lives, but not on this link. `Absent` means
-    /// that the whole host may be down.
     fn update_presence(&mut self, link: u32, probes: &Probes, is_heard: bool) -> Presence {
         let probe_here = probes.get(&link).copied().unwrap_or_default();
         let is_up_elsewhere = any_other_link_is(probes, link, Liveness::Up);
@@ -276,27 +276,27 @@ impl PeerLink {
             // A returning host answers on its links at different times, so until it has answered here again, a failed
             // probe does not show a dead link.
             self.trusts_probes = false;
-            return Presence::Absent;
+            return Presence::HostMayBeDown;
         }
 
-        // Probes that fail only here show a dead link. The probes stop when the peer releases its Leases, so set the
-        // count of missed heartbeats to its limit, which keeps the verdict.
+        // Probes that fail only here show a dead link. Store that verdict as the maximum of missed heartbeats, because
+        // probing stops when the peer releases its Leases.
         if probe_here == Liveness::Down && self.trusts_probes && is_up_elsewhere {
-            self.missed_heartbeats = MISSED_ROUNDS;
+            self.missed_heartbeats = MAX_MISSES;
         }
 
         // One miss is normal: a heartbeat may have arrived on another link first.
         let has_missed_heartbeats = self.missed_heartbeats > 1;
         // The result `Up` has returned above, so any known result is a failure.
         let is_probe_unanswered = probe_here != Liveness::Unknown;
-        if self.missed_heartbeats >= MISSED_ROUNDS {
-            Presence::Lost
+        if self.missed_heartbeats >= MAX_MISSES {
+            Presence::LostOnLink
         } else if is_probe_unanswered || has_missed_heartbeats {
             Presence::Overdue
         } else if is_heard {
             Presence::Present
         } else {
-            Presence::Absent
+            Presence::HostMayBeDown
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::linux::{StateFile, beat, run_dir};
 pub(super) struct SavedState {
     /// The private key. A new one could not be published without the API server.
     pub(super) seed: String,
+    /// The API server has this agent's public key.
     is_published: bool,
     agents: BTreeMap<String, SavedAgent>,
     /// Each Lease's newest epoch, and whether this host owns it.
@@ -38,19 +39,23 @@ struct SavedAgent {
 }
 
 impl SavedState {
-    /// The time until the next save, which is longer while a new agent could read the Leases from the API server.
+    /// The time until the next save. Saves are more frequent while a restarted agent would depend on this file: during
+    /// an API outage, and until this agent's public key is on the API server.
     fn save_interval(&self) -> Duration {
-        if self.is_published && self.outage.is_none() { ROUND } else { 2 * BEAT }
+        const SLOW_INTERVAL: Duration = ROUND;
+        const FAST_INTERVAL: Duration = BEAT.saturating_mul(2);
+
+        if self.is_published && self.outage.is_none() { SLOW_INTERVAL } else { FAST_INTERVAL }
     }
 
     /// Loads the state that the previous agent has saved, which lets an agent restart while the API server is down.
     ///
-    /// `directory`, the list of known agents, gets each one's key and addresses (`card`), and whether it should be
-    /// running (`is_expected`). `group` gets the links on which each was heard, any API outage, and each Lease's epoch.
+    /// The known agents go into `directory`. The election state goes into `group`.
     pub(super) fn restore(self, directory: &mut Directory, group: &mut Group) {
         directory.is_own_key_published = self.is_published;
         for (node, agent) in &self.agents {
-            directory.insert(node, agent.card.clone(), agent.is_expected);
+            let contact = agent.card.clone();
+            directory.insert(node, contact, agent.is_expected);
         }
         directory.apply_to(group);
 
@@ -64,7 +69,9 @@ impl SavedState {
     }
 
     /// Collects the state that the next agent needs to rejoin the group without the API server. `directory` is the list
-    /// of known agents, each with whether it should be running (`is_expected`).
+    /// of known agents.
+    ///
+    /// The field names are those of the file format: `card` is an agent's contact info, and `seed` is the private key.
     fn capture(private_key: &str, directory: &Directory, group: &Group) -> Self {
         let mut agents = BTreeMap::new();
         for (node, agent) in &directory.agents {
@@ -81,7 +88,7 @@ impl SavedState {
             leases.insert(lease, (epoch, owns));
         }
 
-        let outage_start = group.api_failed();
+        let outage_start: Option<Duration> = group.api_failed();
         Self {
             seed: private_key.to_owned(),
             is_published: directory.is_own_key_published,
@@ -92,15 +99,16 @@ impl SavedState {
     }
 }
 
-/// Periodically writes the state of the agents' group, with the private key `seed`, to `file` if it has changed. When
-/// `stop` resolves, it does so once more and returns. Only the first failure is logged.
+/// Periodically writes the state of the agents' group, with the `private_key`, to `file` if it has changed. When `stop`
+/// resolves, it does so once more and returns. Only the first failure is logged.
 pub(super) async fn save_periodically(
     shared: Arc<Shared>,
     file: StateFile,
-    seed: String,
+    private_key: String,
     mut stop: oneshot::Receiver<()>,
 ) {
-    // Without a volume, the file would be lost with the container, and would put the private key on disk.
+    // Save nothing if the run directory is in the container's own layer. That layer is lost with the container, and is
+    // stored on disk, where the private key must not go.
     if run_dir::lacks_volume() {
         return;
     }
@@ -113,7 +121,7 @@ pub(super) async fn save_periodically(
 
         let state = {
             let directory = shared.directory();
-            shared.group.with(|group| SavedState::capture(&seed, &directory, group))
+            shared.group.with(|group| SavedState::capture(&private_key, &directory, group))
         };
         if state != saved {
             saved = state.clone();

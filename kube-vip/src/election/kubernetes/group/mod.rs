@@ -100,7 +100,7 @@ struct Shared {
     /// The contacts on the main Lease, once it exists.
     contacts: watch::Sender<Option<Contacts>>,
     intercepted_answers: mpsc::Sender<(IpAddr, Mac)>,
-    costs: watch::Sender<MoveCosts>,
+    move_costs: watch::Sender<MoveCosts>,
     dead_links: watch::Receiver<DeadLinks>,
     detection_time: watch::Sender<Duration>,
 }
@@ -128,17 +128,18 @@ fn now() -> Duration {
     Duration::from_nanos(boot_time())
 }
 
-/// The previous agent's private key and state, or else a new key.
+/// Loads the previous agent's private key and state from `file`, which stores the key as `seed`. Generates a new key if
+/// that fails.
 fn load_or_generate(file: &StateFile) -> anyhow::Result<(wire::Key, SavedState)> {
     if let Ok((saved, _)) = file.read::<SavedState>()
-        && let Some(seed) = wire::parse_key(&saved.seed)
+        && let Some(private_key) = wire::parse_key(&saved.seed)
     {
-        return Ok((seed, saved));
+        return Ok((private_key, saved));
     }
 
     let random = ring::rand::generate(&ring::rand::SystemRandom::new()).ok();
-    let seed = random.context("failed to generate a key")?.expose();
-    Ok((seed, SavedState::default()))
+    let private_key = random.context("failed to generate a key")?.expose();
+    Ok((private_key, SavedState::default()))
 }
 
 /// Opens the packet socket on which the agents broadcast their claims to Leases.
@@ -245,7 +246,8 @@ impl GroupTasks {
     /// state for the next agent.
     pub(crate) async fn stop(self) {
         let flush = async {
-            while self.handle.shared_group().with(|group| group.has_news()) {
+            let has_unsent_claims = || self.handle.shared_group().with(|group| group.has_news());
+            while has_unsent_claims() {
                 sleep(FLUSH_TIMEOUT / 10).await;
             }
         };
@@ -307,7 +309,7 @@ impl AgentGroup {
     pub(super) fn set_move_costs(&self, costs: &MoveCosts, failover_delay: Duration) {
         let costly = costs.keys().map(|lease| self.lease_id(lease.as_ref())).collect();
         self.shared.group.with(|group| group.set_failover_delay(failover_delay, &costly));
-        self.shared.costs.send_replace(costs.clone());
+        self.shared.move_costs.send_replace(costs.clone());
     }
 
     /// Lists the Leases that have VIPs and a failover delay, which is how long a silent owner is tolerated. Each entry
@@ -319,7 +321,7 @@ impl AgentGroup {
         let mut delayed = Vec::new();
         // The main Lease has the key `None`.
         for key in keys {
-            let cost = self.shared.costs.borrow().get(&key).cloned();
+            let cost = self.shared.move_costs.borrow().get(&key).cloned();
             let name = key.unwrap_or_else(|| self.shared.main_lease.clone());
             let delay = self.shared.group.with(|group| group.failover_delay(LeaseId::of(&name)));
             if let Some(delay) = delay {
@@ -329,7 +331,8 @@ impl AgentGroup {
         delayed
     }
 
-    /// Whether another agent has the API server and would take the main Lease at once; `None` if agents are not heard.
+    /// Whether another agent would be a better holder of the main Lease: it reaches the API server, and would take the
+    /// Lease at once. `None` if there are no other agents, or this one cannot rely on their messages.
     pub(super) fn has_better_peer(&self) -> Option<bool> {
         let lease = LeaseId::of(&self.shared.main_lease);
         self.shared.group.with(|group| group.has_better_owner(now(), lease))
@@ -350,7 +353,8 @@ impl AgentGroup {
         self.shared.contacts.send_replace(Some(contacts));
     }
 
-    /// Passes on another host's claim to an address, which the eBPF programs have reported.
+    /// Tells the group's link checks that the host `mac` has claimed `address`, with an ARP or neighbour discovery
+    /// answer. The eBPF programs intercept such answers, so the checks' own socket does not see them.
     pub(crate) fn report_claim(&self, address: IpAddr, mac: Mac) {
         let _ = self.shared.intercepted_answers.try_send((address, mac));
     }
@@ -360,18 +364,24 @@ impl AgentGroup {
         self.shared.directory().agents.values().any(|agent| agent.macs.contains(&mac))
     }
 
-    /// If `interface` has failed with its carrier up, for how long it had been dead when that was noticed. Zero
-    /// otherwise.
-    pub(super) fn dead_port_detection_time(&self, interface: u32) -> Duration {
-        let is_dead = self.shared.dead_links.borrow().own.contains(&interface);
-        if is_dead { *self.shared.detection_time.borrow() } else { Duration::ZERO }
+    /// How long it took to notice that this host's `interface` is dead although it has a carrier. Zero if it is not
+    /// dead.
+    pub(super) fn dead_link_detection_time(&self, interface: u32) -> Duration {
+        let is_own_link_dead = self.shared.dead_links.borrow().own.contains(&interface);
+        if is_own_link_dead { *self.shared.detection_time.borrow() } else { Duration::ZERO }
     }
 
-    /// Tells the other agents whether this host has lost one of a Lease's links. Returns whether all of them have.
-    pub(super) fn share_lost_link(&self, lease: Option<&LeaseName>, is_lost: bool) -> bool {
+    /// Tells the other agents whether this host has lost one of a Lease's links. Returns true if it has, and none of
+    /// them would be a better owner.
+    pub(super) fn report_and_compare_lost_link(
+        &self,
+        lease: Option<&LeaseName>,
+        is_lost: bool,
+    ) -> bool {
         let lease = self.lease_id(lease);
         self.shared.group.with(|group| {
             group.set_lost_link(lease, is_lost);
+            // An agent announces itself as a "reserve" if it would be a poor owner, for example after losing a link.
             is_lost && group.are_all_reserves(now(), lease)
         })
     }
@@ -382,23 +392,26 @@ impl AgentGroup {
         self.shared.group.with(|group| directory.agents.keys().any(|node| group.hears(now(), node)))
     }
 
+    /// Whether this host misses the messages of the agent on `node`, which would arrive if that agent were running.
     pub(super) fn is_silent(&self, node: &str) -> bool {
         self.shared.group.with(|group| group.misses(now(), node))
     }
 
-    /// Whether an agent is heard without the API server, while this one reaches it.
+    /// Whether the agent on `node` is alive but cannot reach the API server, while this agent can. The group calls such
+    /// an agent outdated.
     pub(super) fn peer_lacks_api(&self, node: &str) -> bool {
         self.shared.group.with(|group| group.is_outdated(now(), node))
     }
 
-    /// Whether an agent whose frames used to arrive is no longer heard.
+    /// Whether this host used to receive frames from the agent on `node`, and no longer receives its messages.
     pub(crate) fn has_lost(&self, node: &str) -> bool {
-        self.shared
-            .group
-            .with(|group| !group.links_of(node).is_empty() && group.misses(now(), node))
+        self.shared.group.with(|group| {
+            let was_heard_on_a_link = !group.links_of(node).is_empty();
+            was_heard_on_a_link && group.misses(now(), node)
+        })
     }
 
-    /// Whether the API server is unreachable, and this node has an agent that is not heard.
+    /// Whether this host reaches neither the API server nor the agent that should be running on `node`.
     pub(crate) fn is_absent_in_outage(&self, node: &str) -> bool {
         let has_agent =
             self.shared.directory().agents.get(node).is_some_and(|agent| agent.is_expected);
@@ -408,8 +421,9 @@ impl AgentGroup {
         self.shared.group.with(|group| group.api_failed().is_some() && !group.hears(now(), node))
     }
 
-    /// Lets this host take the main Lease at once if no other agent has a healthy API server either.
-    pub(super) fn announce_waiting(&self) {
+    /// Makes the agents announce whether they are "reserves", which wait for others to take the main Lease first. They
+    /// then do not all wait for each other.
+    pub(super) fn enable_waiting_announcements(&self) {
         let lease = LeaseId::of(&self.shared.main_lease);
         self.shared.group.with(|group| group.announce_reserves(lease));
     }
@@ -419,17 +433,21 @@ impl AgentGroup {
         self.shared.group.with(|group| group.api_failed().is_none() || group.peer_has_api(now()))
     }
 
+    /// Whether another agent may still answer for the addresses of `lease` although it cannot renew it. That is
+    /// possible for one lease `duration` after that agent's last claim.
     pub(super) fn is_kept_elsewhere(&self, lease: &LeaseName, duration: Duration) -> bool {
         self.shared.group.with(|group| group.is_kept_elsewhere(now(), LeaseId::of(lease), duration))
     }
 
-    /// The group's state for the status: by which rule it elects without the API server, and for how long it has had
-    /// to.
+    /// Summarises the group's state for the status: how it would elect without the API server, and how long any API
+    /// outage has lasted.
     pub(crate) fn report(&self) -> GroupReport {
         self.shared.group.with(|group| GroupReport {
             rule: group.rule(now()),
+            // The number of Leases that this host owns without the API server.
             kept: group.kept(),
             has_dead_link: !self.shared.dead_links.borrow().own.is_empty(),
+            // A node whose agent is heard although it answers no pings.
             unprobed: group.unprobed(now()),
             without_api: group.api_failed().map(|since| now().saturating_sub(since)),
         })
@@ -438,7 +456,9 @@ impl AgentGroup {
 
 impl Shared {
     /// Creates the state that the group's tasks share, with the agents and Leases that the previous agent has `saved`.
-    /// `main` has the settings of the main Lease, and `key` is this agent's public key.
+    ///
+    /// `main` has the election settings of the main Lease, which include this node's name. `key` is this agent's public
+    /// key. `intercepted_answers` queues the ARP and neighbour discovery answers that the eBPF programs report.
     fn new(
         config: &Config,
         main: &Settings,
@@ -462,9 +482,10 @@ impl Shared {
             group: SharedGroup::new(group),
             config: watch::Sender::new(config.clone()),
             interfaces: watch::Sender::default(),
+            // The agents' keys and addresses on the main Lease, which has not been read yet.
             contacts: watch::Sender::default(),
             intercepted_answers,
-            costs: watch::Sender::default(),
+            move_costs: watch::Sender::default(),
             detection_time: watch::Sender::default(),
             dead_links,
         }

@@ -90,11 +90,11 @@ impl Runner {
         let mut checker = LinkChecker::default();
         // A review updates which nodes are probed and which links are dead. The first one is due at once.
         let mut next_review = Duration::ZERO;
-        let mut is_review_pending = true;
+        let mut is_review_postponed = true;
 
         loop {
             let mut deadline = self.next_deadline(&checker);
-            if is_review_pending {
+            if is_review_postponed {
                 deadline = deadline.min(next_review);
             }
             self.handle_next_event(&mut checker, deadline).await;
@@ -104,8 +104,8 @@ impl Runner {
             self.probe_silent_links(&mut checker).await;
 
             // Any event may call for a review, but reviews are rate limited.
-            is_review_pending = now < next_review;
-            if !is_review_pending {
+            is_review_postponed = now < next_review;
+            if !is_review_postponed {
                 next_review = self.review_peers();
             }
         }
@@ -141,6 +141,7 @@ impl Runner {
     }
 
     fn next_deadline(&self, checker: &LinkChecker) -> Duration {
+        // `wake` only returns the time at which the group next has work.
         let group_deadline = self.shared.group.with(|group| group.wake());
         group_deadline.min(checker.next_deadline()).min(self.link_watch.next_deadline())
     }
@@ -160,6 +161,7 @@ impl Runner {
 
         if let Some(message) = &message {
             self.send(message, senders);
+            // Schedule the next heartbeat together with the agent's other timers, to save wake-ups.
             self.align_heartbeat();
         }
 
@@ -183,12 +185,13 @@ impl Runner {
         end + MAX_REVIEW_PAUSE.min(end.saturating_sub(start) * REVIEW_PAUSE_FACTOR)
     }
 
-    /// Moves the group's next heartbeat onto the agent's shared timer beat, so that periodic work causes fewer
-    /// wake-ups.
+    /// Brings the group's next heartbeat forward onto the time grid (`beat`) that the agent's periodic timers share, so
+    /// that they cause fewer wake-ups.
     fn align_heartbeat(&self) {
         let start = Instant::now();
-        let next_round = now() + (beat::after(start, ROUND) - start);
-        self.shared.group.with(|group| group.align_heartbeat(next_round));
+        // `ROUND` is the interval between heartbeats. The grid uses Tokio's clock, and the group the time since boot.
+        let next_heartbeat = now() + (beat::after(start, ROUND) - start);
+        self.shared.group.with(|group| group.align_heartbeat(next_heartbeat));
     }
 
     /// Reads all queued messages from other agents, and tells the election up to which time it has seen them. The
@@ -223,8 +226,10 @@ impl Runner {
         }
     }
 
-    /// Passes an ARP or neighbour discovery frame to the running checks, if it has arrived on an interface with VIPs. A
-    /// frame from another host also shows the election that this host receives on that link.
+    /// Handles an ARP or neighbour discovery frame, if it has arrived on an interface with VIPs. `checker` looks in it
+    /// for an answer to its probes.
+    ///
+    /// A frame from another host also proves that this host can receive on that link, which the `hear_*` calls record.
     fn handle_neighbour_frame(&mut self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
         if !self.shared.interfaces.borrow().contains(&interface) {
             return;
@@ -340,14 +345,15 @@ impl Runner {
     /// Tells the election who has answered for a Lease's addresses in a finished check. If nobody has answered but a
     /// probe could not be sent, the result is unknown.
     fn report_outcome(&self, config: &Config, outcome: &Outcome, now: Duration) {
-        // `max` prefers `Node` to `Agent`: a node whose messages do not arrive is the greater risk of a second owner.
+        // A responder is an `Agent` if its messages arrive here, and otherwise a `Node`. `max` prefers a `Node`, which
+        // is the greater risk of a second owner.
         let answers = outcome.answers.iter();
         let mut responder = answers.filter_map(|answer| self.responder(config, answer, now)).max();
         if responder.is_none() && !outcome.unprobed.is_empty() {
             responder = Some(Responder::Unknown);
         }
 
-        // Report the result, with the check's start time so that it cannot replace a newer one.
+        // `checked` stores the result. The check's start time keeps it from replacing a newer one.
         self.shared.group.with(|group| group.checked(outcome.lease, outcome.started, responder));
     }
 
@@ -413,8 +419,8 @@ impl Runner {
 
     /// Whether the sender of `answer` may be a node of the cluster.
     ///
-    /// A sender with a peer's MAC address is one. Any other sender can be ruled out only if the MAC addresses of all
-    /// nodes are known.
+    /// A sender with a peer's MAC address is one. Any other sender is ruled out only if this host tracks the peers on
+    /// that link, and every node runs an agent.
     fn may_be_node(&self, config: &Config, answer: &Answer) -> bool {
         // Look for the sender among the peers on the interface where the answer has arrived.
         let hops = self.connections.hops.borrow();
@@ -434,12 +440,12 @@ impl Runner {
             }
         }
 
-        // An empty list of peers shows that this is the only node only if the agent watches the Nodes.
+        // An agent that does not watch the Nodes may have no peers simply because it knows none.
         let is_only_node = self.nodes.is_some() && config.remote_peers.is_empty();
         // The sender cannot be ruled out if no peer is known on this link, or if some nodes run no agent.
         let knows_peers = has_peer_on_link || is_only_node;
-        let knows_all_nodes = knows_peers && config.features.agentless_nodes.is_empty();
-        if !knows_all_nodes {
+        let can_rule_out_sender = knows_peers && config.features.agentless_nodes.is_empty();
+        if !can_rule_out_sender {
             return true;
         }
 

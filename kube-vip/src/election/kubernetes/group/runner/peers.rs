@@ -38,8 +38,8 @@ impl Runner {
 
     /// The addresses of the nodes that are probed for the election, one per link.
     ///
-    /// A node that the group no longer asks for is included only if it has several links: it may have released its
-    /// Leases because one has failed, which the probes are about to show.
+    /// The election stops monitoring a node that has released its Leases. Such a node is still included if it has
+    /// several links: a failed link may have caused the release, and the probes are about to show that.
     fn probed_addresses(&self, now: Duration) -> BTreeSet<IpAddr> {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
@@ -113,15 +113,16 @@ impl Runner {
             let mut links = self.vip_links();
             links.retain(|link| link.index == index);
 
-            // The peers are known to be silent here, and they own any VIP that this host does not. Ask other hosts.
+            // Ask only other hosts. The peers are known to be silent here, and a VIP is answered by a peer or by this
+            // host.
             let is_excluded = |ip: &IpAddr| config.vips.contains(ip) || peers.contains(ip);
-            // `Some` says whether any neighbour is known, and `None` that the search could not run.
-            let result = checker.search(&links, is_excluded).await;
+            let knows_neighbours = checker.probe_neighbours(&links, is_excluded).await;
+            let has_failed_to_send = knows_neighbours.is_none();
 
-            let has_neighbours = result == Some(true);
+            let has_neighbours = knows_neighbours == Some(true);
             self.link_watch.record_search(now(), index, has_neighbours);
-            // A search that could not run must not blame this host's link, so treat it as if a neighbour had answered.
-            if result.is_none() {
+            // Silence must not be blamed on this host's link if no request was sent. So count that as an answer.
+            if has_failed_to_send {
                 self.link_watch.hear_neighbour(index);
             }
         }
