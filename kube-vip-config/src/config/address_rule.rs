@@ -73,15 +73,17 @@ impl Config {
         let Some(node_rule) = &address_rule.nodes else { return true };
 
         let labels = self.features.node_labels.get(&self.local_peer.id);
+        // The rule gives a score only to a node whose labels make it eligible.
         node_rule.score(labels).is_some()
     }
 
     /// Whether this agent announces routes, and never answers on a link.
     pub fn is_only_routed(&self) -> bool {
-        self.routing.is_some() && !self.features.is_mixed
+        let may_also_answer_on_link = self.features.is_mixed;
+        self.routing.is_some() && !may_also_answer_on_link
     }
 
-    /// Whether the VIPs must stay on this host while the agent restarts.
+    /// Whether the routers wait for this agent while it restarts, so that the VIPs must stay on this host.
     ///
     /// With BGP graceful restart, routers go on sending traffic here meanwhile. This applies only if all VIPs are
     /// routed: one that is announced by ARP or NDP must not outlast its agent, because another host takes it over.

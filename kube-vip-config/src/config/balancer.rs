@@ -46,21 +46,23 @@ impl LoadBalancer {
     /// Leaves a Service port to the service proxy, so that it takes no room in the data plane.
     #[must_use]
     pub fn without_frontend(self) -> Self {
+        // For a Service port, this combination is only a marker, which `lacks_frontend` tests.
         Self { forwarding: Forwarding::Bypass, bind_to_vip: false, ..self }
     }
 
     /// Whether this Service port is left entirely to the service proxy, and has no entry in the data plane.
     ///
-    /// [`Self::without_frontend`] marks such a port by making it bypass the balancer and unbinding it from its VIPs.
+    /// [`Self::without_frontend`] marks such a port with two values. `Bypass` alone is not enough, because a port that
+    /// is still served on its VIPs (`bind_to_vip`) keeps its entry.
     pub fn lacks_frontend(&self) -> bool {
         self.forwarding == Forwarding::Bypass && !self.bind_to_vip
     }
 
     /// The backends of a Service port that can serve traffic: the ready and the terminating ones.
     ///
-    /// A terminating backend has weight 0 while others are ready, but still serves its connections. So all backends of
-    /// an IP family count if any of them has a weight above 0. The families are judged separately, because a backend
-    /// serves only its own.
+    /// The weight alone does not show this: a terminating backend has weight 0 while others are ready, but still serves
+    /// its connections. So an IP family is skipped only if none of its backends has a weight. The families are judged
+    /// separately, because a backend serves only its own.
     pub fn serving_endpoints(&self) -> impl Iterator<Item = &Backend> {
         let with_weight = || self.backends.iter().filter(|backend| backend.weight > 0);
         let serves_ipv4 = with_weight().any(|backend| backend.address.is_ipv4());
@@ -72,7 +74,7 @@ impl LoadBalancer {
         })
     }
 
-    /// A port on all VIPs, with the defaults and without health check.
+    /// Creates a load balancer that serves `port` on all VIPs, with the default settings and no health check.
     pub fn new(name: Arc<str>, protocol: Protocol, port: u16, backends: Arc<[Backend]>) -> Self {
         Self {
             name,
@@ -86,7 +88,9 @@ impl LoadBalancer {
             forwarding: Forwarding::default(),
             nat_source: NatSource::default(),
             health_check: None,
+            // What happens if there are backends, but all fail their health checks.
             all_down: AllDown::default(),
+            // What clients get if there is no backend to use.
             no_backend: NoBackend::default(),
             rate_limit: None,
             source_ranges: None,
@@ -94,7 +98,8 @@ impl LoadBalancer {
         }
     }
 
-    /// The VIPs that serve this port: those that the load balancer lists, or `all_vips` if it has no list.
+    /// Returns the VIPs on which this load balancer serves its port: those that it lists, or `all_vips` if it has no
+    /// list.
     pub fn on<'a>(&'a self, all_vips: &'a Vips) -> impl Iterator<Item = &'a IpAddr> {
         // At most one of the two iterators yields anything. Chaining them gives both cases the same type.
         let listed = self.vips.iter().flatten();

@@ -91,7 +91,7 @@ impl Validator {
                 0 => "localPeer".to_owned(),
                 _ => format!("remotePeers[{}]", index - 1),
             };
-            self.record_under(&path, "id", rules::peer_id(&peer.id));
+            self.record_under(&path, "id", rules::peer_id_error(&peer.id));
             self.record_under(&path, "port", port_error(peer.port));
             self.check_peer_addresses(&path, &peer.addresses, vips, config.single_node);
 
@@ -125,7 +125,7 @@ impl Validator {
     fn check_balancer(&mut self, path: &str, balancer: &LoadBalancer, vips: &[IpAddr]) {
         self.record_under(path, "port", port_error(balancer.port));
 
-        self.record_under(path, "backends", rules::backend_count(balancer));
+        self.record_under(path, "backends", rules::backend_count_error(balancer));
         for backend in balancer.backends.iter() {
             self.record_under(path, "backends", backend_error(backend, vips));
         }
@@ -143,7 +143,7 @@ fn backend_error(backend: &Backend, vips: &[IpAddr]) -> Option<String> {
     if let Some(error) = unicast_error(address) {
         return Some(error);
     }
-    if let Some(reason) = rules::backend_address(address, vips) {
+    if let Some(reason) = rules::backend_address_error(address, vips) {
         return Some(format!("{address} {reason}"));
     }
     port_error(backend.port)

@@ -61,13 +61,14 @@ pub struct ReplyDevices {
 }
 
 impl Default for ReplyDevices {
+    /// Selects devices by their kind alone, such as overlays, and none by name.
     fn default() -> Self {
         Self { by_kind: true, names: Vec::new() }
     }
 }
 
 impl ReplyDevices {
-    /// Whether an interface matches one of the name patterns.
+    /// Whether these patterns name `interface`, that is, whether any of them matches it.
     pub fn name(&self, interface: &str) -> bool {
         self.names.iter().any(|pattern| glob_matches(pattern, interface))
     }

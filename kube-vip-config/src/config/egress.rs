@@ -73,11 +73,13 @@ impl EgressService {
     /// the Pod's address as its source, and is kept.
     pub fn flushes(&self, protocol: u8, source: IpAddr, destination: SocketAddr) -> bool {
         let port = destination.port();
-        // `ports` are ports of remote hosts, and `flushed_ports` are ports of the VIPs.
+        let remote_ports = &self.ports;
+        let vip_ports = &self.flushed_ports;
+
         let is_flushed_outbound =
-            self.vips.contains(&source) && matches_port_filter(&self.ports, protocol, port);
-        let is_flushed_inbound = self.vips.contains(&destination.ip())
-            && matches_port_filter(&self.flushed_ports, protocol, port);
+            self.vips.contains(&source) && matches_port_filter(remote_ports, protocol, port);
+        let is_flushed_inbound =
+            self.vips.contains(&destination.ip()) && matches_port_filter(vip_ports, protocol, port);
         is_flushed_outbound || is_flushed_inbound
     }
 }

@@ -24,11 +24,12 @@ pub enum Election {
 }
 
 impl Election {
-    /// Whether VIPs fail over to other hosts.
+    /// Whether VIPs fail over to other hosts. They do not with `File`, where the configuration file fixes the owner.
     pub fn fails_over(&self) -> bool {
         *self != Self::File
     }
 
+    /// Whether owners are elected through Kubernetes Leases or etcd keys.
     pub fn is_by_lease(&self) -> bool {
         matches!(self, Self::Lease { .. })
     }

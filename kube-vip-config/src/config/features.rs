@@ -77,6 +77,8 @@ impl TunnelOptions {
         /// 1500 bytes, less WireGuard's overhead over IPv6.
         const MTU: u16 = 1420;
 
+        // A firewall mark routes packets into the tunnel. It depends on the port, so that tunnels tend to differ in it.
+        // `marks` is never empty, so the fallback is unused.
         let mark = Self::marks(listen_port).next().unwrap_or(u8::MAX);
         Self { preshared_key: None, keepalive: KEEPALIVE_SECONDS, mtu: MTU, host_ports: true, mark }
     }

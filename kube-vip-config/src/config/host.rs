@@ -167,12 +167,14 @@ impl Config {
 
     /// In WireGuard mode, the VIPs that cannot be served because they have no tunnel. Empty in other modes.
     pub fn vips_without_tunnel(&self) -> impl Iterator<Item = &IpAddr> {
+        // `take(0)` gives an empty iterator of the same type, which an early return could not.
         let vips_to_check = if self.wireguard.is_some() { self.vips.len() } else { 0 };
         self.vips.addresses().take(vips_to_check).filter(|vip| self.tunnel(vip).is_none())
     }
 
     /// Whether the configurations are equal apart from VIPs and Services.
     pub fn has_same_rest(&self, other: &Self) -> bool {
+        // Copy the two ignored fields from `other`, so that `==` can only find differences in the rest.
         let vips = other.vips.clone();
         let services = other.services.clone();
         Self { vips, services, ..self.clone() } == *other
@@ -224,15 +226,15 @@ impl Config {
     /// The other hosts that may run an agent: all remote peers, except the nodes that are known to run none.
     #[doc(hidden)]
     pub fn probed_peers(&self) -> impl Iterator<Item = &Peer> + Clone {
-        // An optimisation: in Kubernetes, `remote_peers` and `agentless_nodes` are both sorted by name. Walking them in
-        // step rules out thousands of agentless nodes without a set lookup for each.
+        // Fast path for agentless nodes, of which there may be thousands. In Kubernetes, both lists are sorted by name,
+        // so such a peer is the next item of `agentless_nodes`, and needs no set lookup.
         let mut agentless_nodes = self.features.agentless_nodes.iter().peekable();
         self.remote_peers.iter().filter(move |peer| {
             if agentless_nodes.peek() == Some(&&peer.id) {
                 agentless_nodes.next();
                 return false;
             }
-            // The walk misses agentless nodes if the two lists are out of step, so look this peer up in the set.
+            // All remaining peers are looked up in the set, which is correct for any order of the lists.
             self.may_have_agent(&peer.id)
         })
     }

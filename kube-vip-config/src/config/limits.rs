@@ -28,9 +28,12 @@ impl Default for Limits {
             frontends: 1024,
             backends: 8192,
             flows: 65536,
+            // Connections with an incomplete handshake.
             half_open: 65536,
+            // NAT flows.
             nat: 65536,
             ipv6: true,
+            // The flow tables are allocated whole, instead of growing on demand.
             grows: false,
         }
     }

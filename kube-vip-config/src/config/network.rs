@@ -115,8 +115,8 @@ pub struct LinkGroups {
 }
 
 impl LinkGroups {
-    /// Derives four consecutive group numbers from an instance's name: for its macvlans, its VLANs, the links that it is
-    /// about to delete, and its WireGuard devices.
+    /// Derives four consecutive link group numbers (`IFLA_GROUP`) from an instance's name. Three are stored: for its
+    /// macvlans, its VLANs, and the links that it is about to delete. [`Self::wireguard`] computes the fourth.
     pub fn of(instance: &str) -> Self {
         /// Clears the top bits, because the kernel's type is signed, and the two lowest, to align the four numbers.
         const HASH_MASK: u32 = 0x3fff_fffc;
@@ -134,7 +134,8 @@ impl LinkGroups {
         first_group + 3
     }
 
-    /// All groups except WireGuard's.
+    /// The groups of the macvlans and VLANs, including the group of those that are about to be deleted. WireGuard
+    /// devices are handled separately, through [`Self::wireguard`].
     pub fn all(self) -> [u32; 3] {
         [self.macvlan, self.vlan, self.deleted]
     }

@@ -21,12 +21,14 @@ pub struct Reach {
 pub type Reaches = CowMap<IpAddr, Arc<Reach>>;
 
 impl FeatureOptions {
+    /// Returns each address's [`Reach`]: the further interfaces on which it is answered, and the aggregate routes that
+    /// cover it. Addresses with neither are left out.
     pub fn reaches(&self) -> Reaches {
         self.data.get().cloned().unwrap_or_default()
     }
 
-    /// Sets the additional announcements of each address that has any: further interfaces on which it is answered, and
-    /// aggregate routes that cover it.
+    /// Sets each address's [`Reach`]: the further interfaces on which it is answered, and the aggregate routes that
+    /// cover it. Addresses with neither need no entry.
     pub fn set_reaches(&mut self, reaches: Reaches) {
         // `data` holds one value of each type.
         self.data.set(reaches);

@@ -102,7 +102,7 @@ impl Router {
         }
     }
 
-    /// Whether both routers have the same address and port.
+    /// Whether this router is at the same address and port as `other`.
     pub fn is_at(&self, other: &Self) -> bool {
         self.address == other.address && self.port == other.port
     }

@@ -43,7 +43,7 @@ pub fn is_network(net: &IpNet) -> bool {
         && !is_link_local(net.addr())
 }
 
-/// The address type, such as "loopback", if it can never be a VIP.
+/// Returns the reason why `address` can never be a VIP, as a word such as "loopback". `None` means that it can be one.
 pub fn unfit_as_vip(address: IpAddr) -> Option<&'static str> {
     match address {
         _ if address.is_loopback() => Some("loopback"),
@@ -82,7 +82,7 @@ pub(crate) fn vip_count(count: usize) -> Option<String> {
 }
 
 /// Returns an error message if a peer's id is empty, too long, or has whitespace or control characters.
-pub(crate) fn peer_id(id: &str) -> Option<String> {
+pub(crate) fn peer_id_error(id: &str) -> Option<String> {
     let is_bad = |c: char| c.is_whitespace() || c.is_control();
     (id.is_empty() || id.len() > MAX_ID_LEN || id.contains(is_bad)).then(|| {
         format!("{} is invalid: expected up to {MAX_ID_LEN} bytes without spaces", quote(id))
@@ -154,7 +154,7 @@ impl DistinctPeers {
 
 /// The reason why a backend cannot have this address, or `None` if it can. The text continues a sentence that starts
 /// with the address.
-pub(crate) fn backend_address(address: IpAddr, vips: &[IpAddr]) -> Option<&'static str> {
+pub(crate) fn backend_address_error(address: IpAddr, vips: &[IpAddr]) -> Option<&'static str> {
     if address.is_loopback() {
         Some(
             "is a loopback address, unreachable for external traffic; use the host's address, or type tcp with `forwardingMethod: proxy`",
@@ -169,8 +169,9 @@ pub(crate) fn backend_address(address: IpAddr, vips: &[IpAddr]) -> Option<&'stat
 }
 
 /// Returns an error message if a load balancer has more backends than the limit, or than its hash table has slots.
-pub(crate) fn backend_count(balancer: &LoadBalancer) -> Option<String> {
+pub(crate) fn backend_count_error(balancer: &LoadBalancer) -> Option<String> {
     let count = balancer.backends.len();
+    // The backends are the members of the hash table.
     if count > MAX_MEMBERS {
         return Some(format!("too many backends: {count} (maximum {MAX_MEMBERS})"));
     }

@@ -49,13 +49,13 @@ pub struct ServiceCondition {
 }
 
 impl Service {
-    /// Whether kube-vip leaves this Service to another load balancer implementation, or may do so once a pending check
-    /// has ended.
+    /// Whether this Service is left to another load balancer implementation, or may be once a pending check has ended.
     #[doc(hidden)]
     pub fn is_left(&self) -> bool {
         const REASONS: [&str; 3] =
             ["LeftToOtherBalancer", "OtherBalancerStopped", "AddressPending"];
-        self.troubles.iter().any(|condition| REASONS.contains(&condition.reason))
+        let conditions = &self.troubles;
+        conditions.iter().any(|condition| REASONS.contains(&condition.reason))
     }
 }
 
@@ -65,6 +65,7 @@ impl ServiceCondition {
 
     /// Creates a problem that needs user action.
     pub fn new(reason: &'static str, text: String) -> Self {
+        // `waits` would mark a Service that is merely pending, which needs no action.
         Self { reason, text, waits: false }
     }
 }
@@ -197,8 +198,12 @@ fn removable_vips<'a>(
 
 /// A warning for each of a Service's conditions, except those that only say that it is pending.
 fn service_warnings(service: &Arc<Service>) -> impl Iterator<Item = String> {
-    let conditions = service.troubles.iter().filter(|condition| !condition.waits);
-    conditions.map(|condition| format!("Service {}: {}", service.name, condition.text))
+    let conditions = service.troubles.iter();
+    let problems = conditions.filter(|condition| {
+        let is_only_pending = condition.waits;
+        !is_only_pending
+    });
+    problems.map(|condition| format!("Service {}: {}", service.name, condition.text))
 }
 
 #[cfg(test)]

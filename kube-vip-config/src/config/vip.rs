@@ -83,7 +83,8 @@ pub enum Owner {
 }
 
 impl Owner {
-    /// The default ownership for an election type.
+    /// Creates the default way to choose a VIP's owner under `election`. A quorum chooses among its hosts without a
+    /// preference, and a Lease election uses the main Lease.
     pub fn by(election: &Election) -> Self {
         match election {
             Election::File => Self::File,
@@ -95,7 +96,8 @@ impl Owner {
 
     /// Ownership by the named Lease; `None` is the main Lease.
     pub fn lease(name: Option<LeaseName>) -> Self {
-        Self::Lease { name, tied: BTreeSet::new() }
+        let leases_of_sharing_services = BTreeSet::new();
+        Self::Lease { name, tied: leases_of_sharing_services }
     }
 }
 

@@ -29,7 +29,8 @@ pub(super) fn arguments(settings: &Settings) -> Vec<String> {
 /// Whether an environment variable can pass a setting's value to the agent.
 fn fits_in_variable(value: &settings::Value) -> bool {
     // For some settings an empty flag is a valid value, but an empty variable counts as unset.
-    let would_be_ignored = value.text.is_empty() && value.setting.empty == Empty::ButForVariable;
+    let is_empty_valid_except_in_variable = value.setting.empty == Empty::ButForVariable;
+    let would_be_ignored = value.text.is_empty() && is_empty_valid_except_in_variable;
     value.setting.variable.is_some() && !would_be_ignored
 }
 

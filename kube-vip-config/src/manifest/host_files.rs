@@ -94,12 +94,14 @@ pub(super) fn mount_in_spec(spec: &mut Value, paths: &[String]) {
     spec["containers"][0]["volumeMounts"] = mounts.into();
 }
 
-/// Adds a `hostPath` volume for `path`, and a read-only mount of it at the same path in the container. A path inside
-/// [`PKI`], which an empty volume hides from the Pod, is mounted on top of that volume.
+/// Adds a `hostPath` volume for `path`, and a read-only mount of it at the same path in the container.
+///
+/// An empty volume hides the host's directory [`PKI`] from the Pod. A path inside that directory is mounted on top of
+/// the empty volume.
 fn add_mount(path: &str, volumes: &mut Vec<Value>, mounts: &mut Vec<Value>) {
     if path_in_pki(Path::new(path)).is_some() {
-        // A directory replaces the mounts of single files in it. Those would keep showing the old file when a
-        // certificate is renewed by renaming a new one over it.
+        // If `path` is a directory, it replaces the mounts of single files in it. Those would keep showing the old file
+        // when a certificate is renewed by renaming a new one over it.
         mounts.retain(|mount| !mount_point(mount).starts_with(path));
         // The container runtime must create the mount point inside the empty volume.
         make_pki_volume_writable(volumes, mounts);
@@ -116,10 +118,11 @@ fn mount_point(mount: &Value) -> &Path {
     Path::new(mount["mountPath"].as_str().unwrap_or_default())
 }
 
-/// Whether the Pod can already see `path` through one of its `mounts`.
+/// Whether the Pod can already see `path` through one of its `mounts`: a mount of exactly that path, or of a parent
+/// directory inside [`PKI`].
 ///
-/// An empty volume hides [`PKI`], the host's directory of Kubernetes certificates. The mount of a parent directory
-/// therefore counts only if its mount point is inside `PKI`, on top of that volume.
+/// Other parent directories are not counted. One that is above `PKI`, the host's directory of Kubernetes certificates,
+/// shows nothing in it, because an empty volume hides `PKI`.
 fn is_mounted(path: &Path, mounts: &[Value]) -> bool {
     mounts
         .iter()
@@ -130,8 +133,8 @@ fn is_mounted(path: &Path, mounts: &[Value]) -> bool {
 /// Replaces the mask, the read-only volume that hides the host's certificates in [`PKI`], with a writable `emptyDir`.
 /// The container runtime can then create mount points for single files in it.
 ///
-/// The read-only volume also makes the kubelet create a missing `PKI` on the host. A Pod that mounts a file from there
-/// does not need that, because it does not start until the file exists.
+/// This loses a side effect of the mask: the kubelet no longer creates a missing `PKI` on the host. That is safe,
+/// because a Pod that mounts a file from there does not start until the file exists.
 fn make_pki_volume_writable(volumes: &mut [Value], mounts: &mut [Value]) {
     if let Some(volume) = volumes.iter_mut().find(|volume| volume["name"] == PKI_MASK_VOLUME) {
         *volume = json!({ "name": PKI_MASK_VOLUME, "emptyDir": {} });

@@ -57,9 +57,10 @@ impl Requirements {
             || is_on("lb_enable")
             || is_on("vip_wireguard")
             || is_raft(settings);
-        // Agents list Pods at every start to find other load balancers, unless they may be replacing those of Go
-        // kube-vip (`Implied`). They may then have only its permissions.
-        let looks_for_other_balancers = settings.takeover() != Takeover::Implied;
+        // An agent lists Pods at every start to find other load balancers. It skips that if it may be replacing Go
+        // kube-vip, because it may then have only Go kube-vip's permissions.
+        let may_replace_go_kube_vip = settings.takeover() == Takeover::Implied;
+        let looks_for_other_balancers = !may_replace_go_kube_vip;
         let has_per_service_leases =
             is_on("svc_enable") && PER_SERVICE_LEASE_SETTINGS.into_iter().any(is_on);
 

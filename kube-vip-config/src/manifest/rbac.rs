@@ -39,6 +39,8 @@ pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
 }
 
 /// Builds the service account `name`, and its roles and bindings, which are named after it.
+///
+/// `rbac` can ask for the permissions of Go kube-vip (`of_old`), and for a Role instead of a ClusterRole (`role`).
 pub(super) fn account_with_roles(
     name: &str,
     settings: &Settings,

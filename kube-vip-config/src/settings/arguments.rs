@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::resolve::Words;
 use super::setting::{Kind, Setting};
-use super::table::{self, GROUPS, NameKind, OLD};
+use super::table::{self, GROUPS, NameKind, OLD as OBSOLETE_SETTINGS};
 
 /// The flags given on the command line.
 #[derive(Clone, Debug, Default)]
@@ -21,7 +21,8 @@ impl clap::Args for Flags {
             command = command.args(flags.map(|flag| flag.help_heading(group.title)));
         }
 
-        let obsolete_flags = OLD.iter().filter_map(|obsolete| match obsolete.place {
+        // `place` says where an obsolete name was used: as a flag, a variable or a file key.
+        let obsolete_flags = OBSOLETE_SETTINGS.iter().filter_map(|obsolete| match obsolete.place {
             NameKind::Flag => Some(long_flag(obsolete.name, Kind::Text).hide(true)),
             NameKind::Switch => Some(long_flag(obsolete.name, Kind::Bool).hide(true)),
             NameKind::Variable | NameKind::Key => None,
@@ -48,7 +49,7 @@ impl clap::FromArgMatches for Flags {
     /// Collects each given flag, current or obsolete, as a pair of its name and its unparsed value.
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let current_names = table::all().filter_map(|setting| setting.flag);
-        let obsolete_names = OLD
+        let obsolete_names = OBSOLETE_SETTINGS
             .iter()
             .filter(|obsolete| matches!(obsolete.place, NameKind::Flag | NameKind::Switch))
             .map(|obsolete| obsolete.name);

@@ -265,11 +265,11 @@ fn bgp_peer_options(entries: &[Entry]) -> Result<String> {
     Ok(options.join(";"))
 }
 
-/// Converts a BGP peer's `bfd` key to the last field of its flag, `...:OPTIONS:BFD`. The result is empty, `true`,
-/// `false`, or has timers, like `true;300;300;3`.
+/// Converts a BGP peer's `bfd` key to the last field of the text form of a peer, `...:OPTIONS:BFD`. The result is
+/// empty, `true`, `false`, or has timers, like `true;300;300;3`.
 ///
-/// Anything else is rejected here. OPTIONS may contain colons, so the flag's parser would mistake such a value for a
-/// part of them.
+/// An invalid value must be rejected here. The parser of the text form would read it as a part of OPTIONS, which may
+/// contain colons.
 fn bgp_peer_bfd(node: &Node) -> Result<String> {
     let text = single_value_text(node)?;
     let has_timers = text.contains(';');

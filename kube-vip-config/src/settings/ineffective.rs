@@ -85,8 +85,8 @@ impl Settings {
         }
     }
 
-    /// Returns an error for each unsupported setting that the user has enabled. Such a setting has been replaced by
-    /// something else, which the message names.
+    /// Returns an error for each unsupported ("unfinished") setting that the user has enabled. Such a setting has been
+    /// replaced by something else, which the message names.
     pub fn unfinished(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for value in self.values() {

@@ -286,8 +286,8 @@ pub struct Class {
 impl Class {
     /// Whether kube-vip handles a Service with this `loadBalancerClass`.
     ///
-    /// A Service without a class is handled if no class name is configured. With legacy handling, it is handled unless
-    /// a class is required.
+    /// A Service without a class is handled if no class name is configured. With `lb_class_legacy_handling` (`legacy`),
+    /// it is handled unless `lb_class_only` (`required`) is set.
     pub fn serves(&self, class: Option<&str>) -> bool {
         match class {
             Some(name) => name == self.name,
@@ -298,8 +298,10 @@ impl Class {
 }
 
 impl ControlPlane {
+    /// The Raft settings; `None` with another election backend.
     pub fn raft(&self) -> Option<&Raft> {
-        match &self.agreement {
+        let election_backend = &self.agreement;
+        match election_backend {
             ElectionBackend::Raft(raft) => Some(raft),
             ElectionBackend::Lease | ElectionBackend::Etcd(_) | ElectionBackend::Vrrp(_) => None,
         }
@@ -307,9 +309,9 @@ impl ControlPlane {
 }
 
 impl Lease {
-    /// The effective namespace; `pod` is the service account's namespace.
-    pub fn namespace<'a>(&'a self, pod: Option<&'a str>) -> &'a str {
-        self.namespace.as_deref().or(pod).unwrap_or(&self.fallback_namespace)
+    /// The effective namespace: the configured one, or else that of the agent's Pod, or else the fallback.
+    pub fn namespace<'a>(&'a self, pod_namespace: Option<&'a str>) -> &'a str {
+        self.namespace.as_deref().or(pod_namespace).unwrap_or(&self.fallback_namespace)
     }
 }
 

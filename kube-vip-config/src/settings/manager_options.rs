@@ -56,13 +56,13 @@ impl Settings {
     /// Converts the agent's settings that need no validation of their own. An invalid value gives the default here, and
     /// is reported by [`Self::manager`].
     pub fn manager_options(&self) -> ManagerOptions {
-        // If `vip_keeponexit` is unset, an agent in a Pod keeps its programs if they are pinned. An explicit value
-        // applies instead, and is read by `manager`.
-        let is_keep_on_exit_unset = self.value("vip_keeponexit").origin == Origin::Default;
+        // By default, an agent in a Pod keeps its eBPF programs at exit if they are pinned. That rule applies only
+        // while `vip_keeponexit` is unset. `manager` reads an explicit value.
+        let uses_default_exit_rule = self.value("vip_keeponexit").origin == Origin::Default;
 
         ManagerOptions {
             failover_delay: Duration::from_secs(self.number("vip_failoverdelay")),
-            keeps_pinned_programs: is_keep_on_exit_unset,
+            keeps_pinned_programs: uses_default_exit_rule,
             redirects_pods: self.is_on("svc_redirect_pods"),
             installation: self.installation(),
             takeover: self.takeover(),

@@ -78,16 +78,17 @@ fn table_row(setting: &Setting) -> String {
     format!("| {flag} | {variables} | {key} | {default} | {} |\n", meaning(setting))
 }
 
-/// A setting's help text as Markdown, with its history in Go kube-vip, and the reason if it is unsupported or ignored.
+/// Renders a setting's help text as Markdown, with its history in Go kube-vip. It adds the reason if the setting is
+/// unsupported (`Replaced`) or ignored (`Needless`).
 fn meaning(setting: &Setting) -> String {
-    let help = setting.does;
-    let mut text = help.to_owned();
+    let help_text = setting.does;
+    let mut text = help_text.to_owned();
     if let Some(history) = setting.history {
         let _ = write!(text, " ({history})");
     }
 
     match setting.state {
-        // `Of` marks a supported option of another setting.
+        // A setting that is an option `Of` another one is supported too.
         State::Works | State::Of(_) => text,
         State::Replaced(reason) => format!("{text}. *{reason}*"),
         State::Needless(reason) => format!("{text}. *No effect: {reason}*"),

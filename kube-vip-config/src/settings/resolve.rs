@@ -83,14 +83,16 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
     settings
 }
 
-/// Returns the environment variables with a quirk of Go kube-vip's manifests repaired.
+/// Returns the environment `variables`, which are pairs of name and value, with a quirk of Go kube-vip's manifests
+/// repaired.
 ///
-/// Those set the boolean `vip_loseleadership` twice, the second time to a timeout in seconds. If that variable has such
-/// a number, it becomes `true`, and the number moves to `vip_loseleadership_timeout_seconds`.
+/// Those set the boolean `vip_loseleadership` twice, the second time to a timeout in seconds. The container may receive
+/// both entries or only the last. If any entry has such a number, the variable becomes `true`, and the number moves to
+/// `vip_loseleadership_timeout_seconds`.
 fn repair_lose_leadership(variables: &Words) -> Words {
     const SWITCH: &str = "vip_loseleadership";
 
-    // The container receives the last value or both. `0` and `1` are booleans, not timeouts.
+    // `0` and `1` are booleans, not timeouts.
     let is_timeout = |text: &str| words::boolean(text).is_none() && text.parse::<u32>().is_ok();
     let misplaced = variables.iter().find(|(name, text)| name == SWITCH && is_timeout(text));
     let Some((_, seconds)) = misplaced else { return variables.clone() };
@@ -116,13 +118,14 @@ fn is_set(words: &Words, name: &str) -> bool {
     first_value(words, name).is_some_and(|text| !text.is_empty())
 }
 
-/// The name and value of the first environment variable that is set, among a setting's own and its aliases. An empty
-/// variable counts as unset, unless the setting allows it.
+/// Finds the first of a setting's environment variables that is set, and returns its name and value. `variables` is the
+/// environment. An empty variable counts as unset, unless the setting allows an empty value.
 fn find_variable<'a>(setting: &Setting, variables: &'a Words) -> Option<(&'static str, &'a str)> {
-    let allows_empty = setting.empty == Empty::Counts;
-    for &name in setting.variable.iter().chain(setting.also) {
+    let empty_counts_as_set = setting.empty == Empty::Counts;
+    let aliases = setting.also;
+    for &name in setting.variable.iter().chain(aliases) {
         if let Some(text) = first_value(variables, name)
-            && (allows_empty || !text.is_empty())
+            && (empty_counts_as_set || !text.is_empty())
         {
             return Some((name, text));
         }

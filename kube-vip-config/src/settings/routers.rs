@@ -12,7 +12,7 @@ use kube_vip_bgp::bfd::Timers;
 use crate::config::{LabelTerm, Password, Router, RouterAddress, is_link_local};
 use crate::text::{nearest, quote, words};
 
-const FORM: &str = "ADDRESS:AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD";
+const PEER_SYNTAX: &str = "ADDRESS:AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD";
 
 const OPTIONS: [&str; 9] = [
     "communities",
@@ -110,8 +110,10 @@ fn is_duplicate(router: &Router, earlier: &[Router]) -> bool {
     earlier.iter().any(|other| other.is_at(router) && other.nodes == router.nodes)
 }
 
-/// Parses one BGP peer, `ADDRESS:AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD`, of which the last fields may be absent. Its
-/// options may override the default `next_hops`.
+/// Parses one BGP peer, `ADDRESS:AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD`, of which the last fields may be absent.
+///
+/// `next_hops` has the default next hops for the IP family that the session does not use. The options may override
+/// them.
 fn parse_router(entry: &str, mut next_hops: OtherFamily) -> Result<Router, String> {
     let (address, rest) = split_address(entry)?;
     let fields = Fields::split(rest);
@@ -127,6 +129,7 @@ fn parse_router(entry: &str, mut next_hops: OtherFamily) -> Result<Router, Strin
         router.port = port as u16;
     }
 
+    // Go kube-vip v0.9 and v1.0 put the options after a slash instead (`legacy_options`).
     for option in fields.options.split(';').chain(fields.legacy_options.split(';')) {
         if !option.trim().is_empty() {
             set_option(&mut router, &mut next_hops, option)?;
@@ -177,8 +180,13 @@ impl<'a> Fields<'a> {
 fn parse_remote_as(text: &str, address: &RouterAddress) -> Result<Option<u32>, String> {
     match (text.trim(), address) {
         ("" | "0", RouterAddress::Unnumbered(_)) => Ok(None),
-        ("", RouterAddress::Numbered(_)) => Err(format!("the AS is missing; expected {FORM}")),
-        (asn, _) => system(asn).map(Some).map_err(|why| format!("AS: {why}")),
+        ("", RouterAddress::Numbered(_)) => {
+            Err(format!("the AS is missing; expected {PEER_SYNTAX}"))
+        }
+        (asn, _) => {
+            let as_number = system(asn);
+            as_number.map(Some).map_err(|why| format!("AS: {why}"))
+        }
     }
 }
 

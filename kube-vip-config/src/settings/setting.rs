@@ -79,10 +79,10 @@ pub struct Group {
     pub settings: &'static [Setting],
 }
 
-/// Defines a supported setting with an environment variable of the same name.
+/// Defines a supported setting with an environment variable of the same name. The builder methods add the rest, such as
+/// a flag and help text.
 ///
-/// It starts without a flag, aliases (`also`), help text (`does`) or a note on Go kube-vip's versions (`history`). An
-/// empty value counts as unset, and no other variable must be set for it to be read (`gate`).
+/// By default, an empty value counts as unset, and the variable is read whatever other variables are set.
 pub(super) const fn setting(name: &'static str, kind: Kind, default: &'static str) -> Setting {
     Setting {
         name,
@@ -133,8 +133,9 @@ impl Setting {
         self
     }
 
-    pub(super) const fn also(mut self, names: &'static [&'static str]) -> Self {
-        self.also = names;
+    /// Sets the aliases of the environment variable, in order of precedence.
+    pub(super) const fn also(mut self, aliases: &'static [&'static str]) -> Self {
+        self.also = aliases;
         self
     }
 
@@ -148,13 +149,15 @@ impl Setting {
         self
     }
 
-    pub(super) const fn does(mut self, what: &'static str) -> Self {
-        self.does = what;
+    /// Sets the help text, without a full stop.
+    pub(super) const fn does(mut self, help_text: &'static str) -> Self {
+        self.does = help_text;
         self
     }
 
-    pub(super) const fn history(mut self, what: &'static str) -> Self {
-        self.history = Some(what);
+    /// Sets a note on how versions of Go kube-vip differ, which the settings page shows after the help text.
+    pub(super) const fn history(mut self, note: &'static str) -> Self {
+        self.history = Some(note);
         self
     }
 
@@ -168,15 +171,17 @@ impl Setting {
         self.state(State::Of(parent))
     }
 
-    pub(super) const fn empty(mut self, when: Empty) -> Self {
-        self.empty = when;
+    /// Sets how an empty value is treated.
+    pub(super) const fn empty(mut self, treatment: Empty) -> Self {
+        self.empty = treatment;
         self
     }
 
-    /// Makes this a setting for Services, which depends on `svc_enable` in two ways: its environment variable is read
-    /// only if that variable is set too (the gate), and its value from any source is ignored while Services are off.
+    /// Makes this a setting for Services. Its environment variable is read only if the variable `svc_enable` is set
+    /// too.
     pub(super) const fn service(mut self) -> Self {
         self.gate = Some("svc_enable");
+        // A value from any source is ignored while Services are off.
         self.option_of("svc_enable")
     }
 

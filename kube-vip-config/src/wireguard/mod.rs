@@ -168,7 +168,8 @@ fn is_interface_name(name: &str) -> bool {
 /// Parses one tunnel's fields, and fails at the first that is missing or invalid. The hub is the remote WireGuard peer,
 /// through which clients reach the VIP.
 fn parse_tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions)> {
-    let Value::Map(fields) = &entry.value.value else {
+    let node = &entry.value;
+    let Value::Map(fields) = &node.value else {
         bail!("expected its fields, indented below it");
     };
 
@@ -183,6 +184,7 @@ fn parse_tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions)> {
     let allowed_ips = required_field(fields, "allowedIPs", &expected, |value| {
         parse_allowed_ips(value, vip.addr())
     })?;
+    // The port is also the number of the tunnel's routing table, and 253 to 255 are the kernel's own tables.
     let listen_port = required_field(
         fields,
         "listenPort",
@@ -190,7 +192,7 @@ fn parse_tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions)> {
         parse_listen_port,
     )?;
 
-    // A hub that is given by DNS name has no socket address until the name is resolved.
+    // `peer` is the hub as configured, and `endpoint` its socket address. A DNS name has none until it is resolved.
     let endpoint = hub.parse().ok().map(|address| SocketAddr::new(address, hub_port));
     let tunnel = Tunnel {
         name: entry.key.clone(),
@@ -297,8 +299,10 @@ fn trimmed_text(value: &Value) -> Option<&str> {
 /// Parses a tunnel's VIP, with or without a prefix length. Returns `None` if it is invalid or cannot be a VIP.
 fn parse_vip(value: &Value) -> Option<IpNet> {
     let text = trimmed_text(value)?;
+    // `words::network` accepts a bare address. It comes second, because it would clear the host bits of a CIDR.
     let vip = text.parse::<IpNet>().ok().or_else(|| words::network(text))?;
-    unfit_as_vip(vip.addr()).is_none().then_some(vip)
+    let can_be_vip = unfit_as_vip(vip.addr()).is_none();
+    can_be_vip.then_some(vip)
 }
 
 /// Parses a WireGuard key, 32 bytes in Base64. All zeros are invalid, because WireGuard takes them to mean "no key".

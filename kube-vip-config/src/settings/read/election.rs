@@ -91,9 +91,11 @@ impl Reader<'_> {
         }
 
         Raft {
+            // The first node creates the cluster.
             first: settings.is_on("vip_startleader"),
             peers,
             secret: self.read_raft_secret(&state_dir),
+            // The Kubernetes Secret that initialises a missing secret file.
             secret_object: self.raft_secret_object(),
             state_dir,
         }

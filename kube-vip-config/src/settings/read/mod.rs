@@ -76,6 +76,7 @@ impl Reader<'_> {
     /// result is usable only if there are none.
     fn read_manager(&mut self) -> Manager {
         let settings = self.settings;
+        // `unfinished` returns an error for each enabled setting that is not supported.
         let unsupported_settings = settings.unfinished();
         self.problems.extend(unsupported_settings);
 
@@ -91,7 +92,8 @@ impl Reader<'_> {
         self.validate_enabled_features(mode, control_plane.as_ref(), services.as_ref());
         self.validate_lease_timers();
 
-        let assigns_bgp_vips = has_bgp && settings.is_on("bgp_attach_ip_to_interface");
+        let attaches_bgp_vips_to_interface =
+            has_bgp && settings.is_on("bgp_attach_ip_to_interface");
         let prometheus_server = self.read_prometheus_server();
         Manager {
             node: self.node_name(),
@@ -101,10 +103,10 @@ impl Reader<'_> {
             table: (mode == Mode::RoutingTable).then(|| self.read_routing_table()),
             wireguard_namespace: (mode == Mode::WireGuard)
                 .then(|| settings.text("cp_namespace").into()),
-            attaches: assigns_bgp_vips,
+            attaches: attaches_bgp_vips_to_interface,
             global_scope: settings.is_on("vip_interfaceloglobal"),
             interface: self.non_empty_text("vip_interface"),
-            // Whether this host may own VIPs while its interface is down.
+            // `unlinked` is the policy for owning VIPs while the interface is down.
             unlinked: self.link_down_policy(),
             dns_mode: self.dns_mode(),
             dhcp: self.dhcp(),
@@ -203,10 +205,9 @@ impl Reader<'_> {
     fn link_down_policy(&self) -> LinkDownPolicy {
         let has_grace_period = self.settings.is_on("vip_loseleadership");
         let timeout = self.seconds("vip_loseleadership_timeout_seconds");
-        LinkDownPolicy {
-            patience: if has_grace_period { timeout } else { Duration::ZERO },
-            alone: self.settings.is_on("vip_allow_interface_not_up"),
-        }
+        let grace_period = if has_grace_period { timeout } else { Duration::ZERO };
+        let takes_unowned_vips_while_down = self.settings.is_on("vip_allow_interface_not_up");
+        LinkDownPolicy { patience: grace_period, alone: takes_unowned_vips_while_down }
     }
 
     fn dns_mode(&self) -> DnsMode {

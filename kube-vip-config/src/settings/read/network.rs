@@ -55,8 +55,9 @@ impl Reader<'_> {
         EgressSettings {
             pod_networks: self.read_networks("egress_podcidr"),
             service_networks: self.read_networks("egress_servicecidr"),
-            // Go kube-vip gives this setting the opposite of the meaning that its name suggests.
+            // Despite its name, this setting turns SNAT off for traffic inside the cluster, as in Go kube-vip.
             forbids_internal: self.settings.is_on("egress_enableinternalsnat"),
+            // Remove Go kube-vip's egress rules at startup.
             clean: self.settings.is_on("egress_clean"),
         }
     }
