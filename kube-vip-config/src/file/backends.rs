@@ -179,7 +179,7 @@ fn host(section: &Section<'_>, vips: &[IpAddr], is_proxied: bool) -> Option<Stri
 
     let ip = address(&text, section.diagnostics)?.value;
     let is_proxied_loopback = is_proxied && ip.is_loopback();
-    if !is_proxied_loopback && let Some(reason) = rules::backend_address(ip, vips) {
+    if !is_proxied_loopback && let Some(reason) = rules::backend_address_error(ip, vips) {
         section.problem("address", format!("{ip} {reason}"));
         return None;
     }

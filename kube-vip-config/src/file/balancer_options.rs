@@ -54,8 +54,8 @@ pub(super) fn read(
     options
 }
 
-/// Reports a load balancer's keys that lack another key or the TCP proxy. If it uses the proxy, for its VIPs or for the
-/// addresses in `listen`, also reports the settings that the proxy cannot honour.
+/// Reports the keys of a load balancer that do not fit together. Some keys need another key, some need the TCP proxy,
+/// and some cannot be used with that proxy.
 fn reject_conflicts(entry: &Section<'_>, protocol: Option<Protocol>, options: &BalancerOptions) {
     if options.affinity_group.is_some() && !entry.has_value("sessionAffinity", "ClientIP") {
         entry.problem("affinityGroup", "needs `sessionAffinity: ClientIP`");
@@ -65,8 +65,9 @@ fn reject_conflicts(entry: &Section<'_>, protocol: Option<Protocol>, options: &B
         reject_proxy_keys(entry, options);
     }
 
-    let uses_proxy = options.is_proxied || !options.listen.is_empty();
-    if uses_proxy {
+    // `is_proxied` says that the proxy serves the VIPs. The addresses in `listen` use it in any case.
+    let uses_proxy_anywhere = options.is_proxied || !options.listen.is_empty();
+    if uses_proxy_anywhere {
         if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) {
             entry.problem(
                 "type",

@@ -382,7 +382,7 @@ fn no_backend(entry: &Section<'_>) -> NoBackend {
 /// Reports a load balancer's errors that depend on several keys, and adds notices about a backend list that is probably
 /// a mistake.
 fn validate(entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions, vips: &[IpAddr]) {
-    if let Some(too_many_backends) = rules::backend_count(lb) {
+    if let Some(too_many_backends) = rules::backend_count_error(lb) {
         entry.problem("backends", too_many_backends);
     }
     reject_sctp_port_translation(entry, lb);
@@ -434,11 +434,10 @@ fn resolve_binding(
     }
 }
 
-/// Completes the `options` of a load balancer that is not bound to a VIP. A TCP proxy gets its default `listen`, and a
-/// specific listening address turns the proxy on.
+/// Completes the `options` of a load balancer that is not bound to a VIP. A TCP proxy gets its default `listen`.
 ///
-/// If a wildcard address in `listen` includes some of the `vips`, returns those instead of turning the proxy on. The
-/// caller binds the port to them, so that the kernel can balance them.
+/// If a wildcard address in `listen` includes some of the `vips`, returns those VIPs. The caller binds the port to
+/// them. Otherwise it returns `None`, and turns the proxy on if the first listening address is a specific one.
 fn apply_listen_addresses(vips: &[IpAddr], options: &mut BalancerOptions) -> Option<Vec<IpAddr>> {
     // By default, a proxy listens on all addresses.
     if options.is_proxied && options.listen.is_empty() {
@@ -451,7 +450,7 @@ fn apply_listen_addresses(vips: &[IpAddr], options: &mut BalancerOptions) -> Opt
     }
 
     // The kernel balances a port either on all of the host's addresses or on none, so a specific one needs the proxy.
-    // `listen` is sorted, so a wildcard comes first in its IP family.
+    // `listen` is sorted with IPv4 first, and a wildcard has already replaced the other addresses of its family.
     let has_specific_address =
         options.listen.first().is_some_and(|address| !address.is_unspecified());
     if has_specific_address {

@@ -6,7 +6,8 @@ use super::reader::Section;
 use crate::config::vrrp::Command;
 use crate::text::quote;
 
-pub(super) fn required(section: &Section<'_>, timeout: Duration) -> Option<Command> {
+/// Parses the section's `command` key. Returns `None` after reporting that it is missing or invalid.
+pub(super) fn read_required(section: &Section<'_>, timeout: Duration) -> Option<Command> {
     let text = section.required_text("command", "set a program and its arguments")?;
     parse(section, "command", &text.value, timeout)
 }

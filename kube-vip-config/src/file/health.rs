@@ -88,27 +88,28 @@ pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<He
     (protocol == Some(Protocol::Tcp)).then_some(HealthCheck::TCP)
 }
 
-/// Parses `healthCheck`, without a default if it is absent.
+/// Parses the entry's `healthCheck` section. Returns `None` if there is none, instead of a default check.
 pub(super) fn read_explicit(entry: &Section<'_>) -> Option<HealthCheck> {
-    check(&entry.child("healthCheck", &KEYS)?)
+    read_check(&entry.child("healthCheck", &KEYS)?)
 }
 
 /// Parses a health check section. Returns `None` for `type: none`, and after reporting an invalid type or invalid TLS
 /// settings.
-pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
+pub(super) fn read_check(section: &Section<'_>) -> Option<HealthCheck> {
     let kind = check_type(section)?;
     if kind == "none" {
         return None;
     }
     reject_keys_of_other_types(section, kind);
 
+    // The timers and thresholds of `HealthCheck::TCP` are the defaults for every type of check.
     let period = section.duration("period", CHECK_PERIODS).unwrap_or(HealthCheck::TCP.period);
     let timeout_bounds = Duration::from_millis(10)..=*CHECK_PERIODS.end();
     let default_timeout = HealthCheck::TCP.timeout.min(period);
     let timeout = section.duration("timeout", timeout_bounds).unwrap_or(default_timeout);
 
-    // A check is stored in two parts. The `probe` is the basic TCP connection or HTTP request. The optional `test` is
-    // anything beyond that, and is one of the further `options`.
+    // A check has a basic `probe`: a TCP connection or an HTTP request. Anything beyond that is an optional `test`,
+    // which is stored in the check's `options`.
     let mut tls = if uses_tls(section, kind) { Some(trust(section)?) } else { None };
     let (probe, test) = match kind {
         // An HTTP probe holds the TLS settings itself, so none are left for the options.
@@ -203,7 +204,7 @@ fn non_http_test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option
             Test::PostgreSql { user: section.printable_name("user").unwrap_or("postgres".into()) }
         }
         "redis" => Test::Dialogue(dialogue::redis(section)),
-        "command" => Test::Command(command::required(section, timeout)?),
+        "command" => Test::Command(command::read_required(section, timeout)?),
         _ => {
             let steps = dialogue::read(section);
             if steps.is_empty() {
@@ -298,6 +299,7 @@ fn is_safe_in_request(text: &str) -> bool {
 
 fn is_header(line: &str) -> bool {
     let Some((name, value)) = line.split_once(':') else { return false };
+    // `is_safe_in_request` rejects spaces, but a header's value may have them, so they are masked.
     !name.is_empty() && is_safe_in_request(name) && is_safe_in_request(&value.replace(' ', "_"))
 }
 

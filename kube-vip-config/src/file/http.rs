@@ -113,7 +113,7 @@ fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend
     let url = Url::read(&url_text, section.diagnostics)?;
 
     let ip = backend_ip(section, &url, &url_text.value, explicit_address)?;
-    if let Some(reason) = rules::backend_address(ip, defaults.vips) {
+    if let Some(reason) = rules::backend_address_error(ip, defaults.vips) {
         section.problem("url", format!("{ip} {reason}"));
         return None;
     }
@@ -125,6 +125,7 @@ fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend
         authority: url.authority.to_string(),
         tls: url.tls,
         prefix: url.prefix,
+        // `number` has already limited the weight to `MAX_WEIGHT`.
         weight: u16::try_from(weight).ok()?,
     })
 }

@@ -48,9 +48,12 @@ impl Override {
         Value::Text(self.text.trim().to_owned())
     }
 
-    /// Writes this flag's or variable's value into `top`, the top-level map of the file's YAML tree, with `line` as its
-    /// line number. `overrides_set_backends` tells whether any flag or variable sets the load balancer's backends.
-    fn write_into(&self, top: &mut Vec<Entry>, line: u64, overrides_set_backends: bool) {
+    /// Writes this override, from the command line or the environment, into `top`, the top-level map of the file's YAML
+    /// tree. The new entries get `line` as their line number. `are_backends_overridden` tells whether any override sets
+    /// the load balancer's backends.
+    ///
+    /// Among the kinds of [`Key`], `Flag` means a boolean, and `Nothing` an override that is accepted but ignored.
+    fn write_into(&self, top: &mut Vec<Entry>, line: u64, are_backends_overridden: bool) {
         match self.key {
             Key::Text(key) => set(top, key, line, self.trimmed_text()),
             Key::Vip(key) => {
@@ -69,10 +72,10 @@ impl Override {
                 set_balancer(top, "backends", line, list(backends, line));
             }
             // A load balancer's other keys apply only if the file has one, or if overriding the backends creates one.
-            Key::Balancer(key) if has_balancer(top) || overrides_set_backends => {
+            Key::Balancer(key) if has_balancer(top) || are_backends_overridden => {
                 set_balancer(top, key, line, self.trimmed_text());
             }
-            Key::BalancerFlag(key) if has_balancer(top) || overrides_set_backends => {
+            Key::BalancerFlag(key) if has_balancer(top) || are_backends_overridden => {
                 set_balancer(top, key, line, boolean(&self.text));
             }
             Key::NoVip => {
@@ -84,9 +87,9 @@ impl Override {
         }
     }
 
-    /// Validates a flag or environment variable whose errors would no longer be visible once it is merged into the
-    /// file's YAML tree. Returns the error message.
-    fn error(&self, single_node: bool) -> Option<String> {
+    /// Returns an error message if this flag or environment variable is invalid. It checks only `--disableVIP` and the
+    /// peer lists. Other values are validated with the file's YAML tree, after they have been merged into it.
+    fn validation_error(&self, single_node: bool) -> Option<String> {
         match self.key {
             // `--disableVIP` is valid only on a single node.
             Key::NoVip => match words::boolean(&self.text) {
@@ -133,7 +136,8 @@ impl Overrides {
         }
     }
 
-    /// Whether no override supplies a configuration value.
+    /// Whether no override supplies a configuration value. Ignored overrides (`Nothing`) supply none, nor does
+    /// `--disableVIP` (`NoVip`), which only removes values.
     pub fn is_empty(&self) -> bool {
         self.items.iter().all(|item| matches!(item.key, Key::Nothing(_) | Key::NoVip))
     }
@@ -174,7 +178,7 @@ impl Overrides {
     pub(super) fn problems(&self, single_node: bool) -> Vec<Problem> {
         let mut problems = Vec::new();
         for item in &self.items {
-            if let Some(message) = item.error(single_node) {
+            if let Some(message) = item.validation_error(single_node) {
                 problems.push(Problem {
                     origin: Some(item.name.clone()),
                     line: None,

@@ -183,7 +183,7 @@ impl Reader<'_> {
 
 fn id(entry: &Section<'_>) -> Option<String> {
     let id = entry.required_text("id", "set a unique name for each host")?;
-    if let Some(message) = rules::peer_id(&id.value) {
+    if let Some(message) = rules::peer_id_error(&id.value) {
         entry.problem("id", message);
         return None;
     }

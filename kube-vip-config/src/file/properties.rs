@@ -21,7 +21,9 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
 fn assert_error_is_readable(result: &Result<Config, ConfigError>) {
     if let Err(error) = result {
         let text = error.to_string();
-        assert!(!error.problems().is_empty() && text.len() > "f: ".len(), "{text}");
+        // The tests name their file `f`.
+        let file_name_prefix = "f: ";
+        assert!(!error.problems().is_empty() && text.len() > file_name_prefix.len(), "{text}");
         assert!(!text.contains('\n'), "{text}");
         assert!(text.len() < 2000, "{text}");
     }
@@ -183,6 +185,7 @@ prop_compose! {
             vips: None,
             table_size,
             affinity,
+            // The port serves as an arbitrary number here.
             affinity_timeout: Duration::from_secs(1 + u64::from(port)),
             health_check: check.map(Box::new),
             all_down,

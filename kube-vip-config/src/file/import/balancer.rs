@@ -21,7 +21,7 @@ pub(super) struct Balancer<'a> {
     pub(super) servers: Vec<Server<'a>>,
     pub(super) needs_proxy: bool,
     /// The section whose session affinity it has. Other ports may have the same.
-    pub(super) affinity_of: Option<&'a Statement>,
+    pub(super) affinity_section: Option<&'a Statement>,
 }
 
 #[derive(Clone)]

@@ -128,7 +128,7 @@ impl<'a> Draft<'a> {
 
     /// Makes a load balancer's `address` a VIP if this host does not have it and no `vrrp_instance` defines the VIPs,
     /// and tells the user so.
-    pub(super) fn add_vip_if_missing(&mut self, statement: &Statement, address: IpAddr) {
+    pub(super) fn add_vip_if_not_local(&mut self, statement: &Statement, address: IpAddr) {
         // Only a `vrrp_instance` sets the interface.
         let has_vrrp_instance = self.interface.is_some();
         if has_vrrp_instance || address.is_unspecified() || self.is_local(address) {

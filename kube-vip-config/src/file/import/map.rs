@@ -20,7 +20,7 @@ impl Map {
         Self { line: statement.id, entries: Vec::new() }
     }
 
-    /// The start of a health check of this type.
+    /// Creates the map of a health check, in which only `type` is set so far.
     pub(super) fn health_check(statement: &Statement, kind: &str) -> Self {
         Self::for_statement(statement).text("type", Some(kind))
     }

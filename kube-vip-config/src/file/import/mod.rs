@@ -205,7 +205,9 @@ impl Files {
     /// Validates the generated YAML tree `root` like any configuration file. An error names the imported statement that
     /// caused its first problem, if that is known.
     fn validate(&self, root: &Node, flags: &Overrides) -> Result<Config> {
-        let error = match top_level::read_tree(root, "", "localhost", flags) {
+        let file_name = "";
+        let default_peer_id = "localhost";
+        let error = match top_level::read_tree(root, file_name, default_peer_id, flags) {
             Ok(config) => return Ok(config),
             Err(error) => error,
         };

@@ -65,23 +65,25 @@ impl Statement {
         word.parse().map_err(|_| self.error(format!("invalid value {}", quote(word))))
     }
 
-    /// Finds the last occurrence of the option `name`, from the word at index `first` on, and returns the index of the
+    /// Finds the last occurrence of the option `name`, from the word at `start_index` on, and returns the index of the
     /// word after it. Marks the option and the statement's keyword as imported, so that they are not reported as
     /// unknown.
-    pub(super) fn take_option(&self, first: usize, name: &str) -> Option<usize> {
-        let index = (first..self.words.len()).rfind(|index| self.peek(*index) == name)?;
+    pub(super) fn take_option(&self, start_index: usize, name: &str) -> Option<usize> {
+        let index = (start_index..self.words.len()).rfind(|index| self.peek(*index) == name)?;
         self.imported_words.borrow_mut().extend([KEYWORD_INDEX, index]);
         Some(index + 1)
     }
 
-    /// Marks the option `name` as imported, although it has no counterpart.
-    pub(super) fn ignore_option(&self, first: usize, name: &str) {
-        self.take_option(first, name);
+    /// Marks the option `name` as imported, although it has no counterpart. The search begins at the word
+    /// `start_index`.
+    pub(super) fn ignore_option(&self, start_index: usize, name: &str) {
+        self.take_option(start_index, name);
     }
 
-    /// Marks the option `name` and its value as imported, although they have no counterpart.
-    pub(super) fn ignore_option_with_value(&self, first: usize, name: &str) -> Result<()> {
-        self.take_option_value::<String>(first, name)?;
+    /// Marks the option `name` and its value as imported, although they have no counterpart. The search begins at the
+    /// word `start_index`.
+    pub(super) fn ignore_option_with_value(&self, start_index: usize, name: &str) -> Result<()> {
+        self.take_option_value::<String>(start_index, name)?;
         Ok(())
     }
 
@@ -98,13 +100,13 @@ impl Statement {
         })
     }
 
-    /// Parses the value of the option `name`, and marks both as imported.
+    /// Parses the value of the option `name`, and marks both as imported. The search begins at the word `start_index`.
     pub(super) fn take_option_value<T: FromStr>(
         &self,
-        first: usize,
+        start_index: usize,
         name: &str,
     ) -> Result<Option<T>> {
-        self.take_option(first, name).map(|index| self.parse_word(index)).transpose()
+        self.take_option(start_index, name).map(|index| self.parse_word(index)).transpose()
     }
 
     /// Marks all words as imported, so that none is reported as unknown.

@@ -403,7 +403,8 @@ fn starts_variable_name(character: char) -> bool {
     character == '{' || character.is_alphabetic()
 }
 
-/// Whether the word after `earlier_words` may be a command. keepalived honours single quotes only there.
+/// Whether the word after `earlier_words` may be a command line, the only kind of value in which keepalived honours
+/// single quotes. This is an approximation: it excludes only a statement's keyword and the password of `auth_pass`.
 fn may_be_command(earlier_words: &[String]) -> bool {
     earlier_words.first().is_some_and(|keyword| keyword != "auth_pass")
 }

@@ -69,7 +69,7 @@ fn command_target(section: &Section<'_>) -> Option<(String, Tracked)> {
     let timeout = section.duration("timeout", CHECK_PERIODS).unwrap_or(period);
     let fall = section.number("fall", 1, health::MAX_THRESHOLD).unwrap_or(default.fall);
     let rise = section.number("rise", 1, health::MAX_THRESHOLD).unwrap_or(default.rise);
-    let command = command::required(section, timeout)?;
+    let command = command::read_required(section, timeout)?;
     Some((command.program.clone(), Tracked::Command { command, period, fall, rise }))
 }
 
@@ -105,7 +105,7 @@ fn server_target(section: &Section<'_>) -> Option<(String, Tracked)> {
         );
     }
 
-    let check = health::check(section)?;
+    let check = health::read_check(section)?;
     let ip = section.address("address").unwrap_or(Ipv4Addr::LOCALHOST.into());
     let address = SocketAddr::new(ip, check.port?);
     Some((address.to_string(), Tracked::Server(address, check)))

@@ -22,8 +22,8 @@ const MAX_AFFINITY_TIMEOUT: Duration = Duration::from_hours(24);
 /// Adds the servers and settings of an HAProxy backend section to the load balancer for `ports`. It uses the TCP proxy,
 /// unless the user prefers the kernel and no feature needs the proxy.
 ///
-/// `has_other_ports` says that the frontend has further load balancers.
-pub(super) fn add_to<'a>(
+/// `has_other_ports` says that the frontend also listens on other ports, which get load balancers of their own.
+pub(super) fn add_to_balancer<'a>(
     mut balancer: Balancer<'a>,
     sections: Sections<'a, '_>,
     ports: PortRange,
@@ -58,8 +58,8 @@ pub(super) fn add_to<'a>(
         map = sections.add_proxy_keys(map, balancing.is_sticky())?;
     }
 
-    let affinity_of = balancing.has_affinity.then_some(backend.section);
-    Ok(Balancer { map, servers, affinity_of, ..balancer })
+    let affinity_section = balancing.has_affinity.then_some(backend.section);
+    Ok(Balancer { map, servers, affinity_section, ..balancer })
 }
 
 /// Checks whether the addresses, ports or headers of a load balancer need the TCP proxy, because the kernel cannot
@@ -186,12 +186,12 @@ fn health_check_cost(backend: &ProxySection<'_>) -> usize {
 /// HAProxy's affinity belongs to a backend section, so a client gets one server on all ports that lead there.
 pub(super) fn share_affinity(balancers: &mut [Balancer<'_>]) {
     let mut balancer_counts = BTreeMap::new();
-    for backend in balancers.iter().filter_map(|balancer| balancer.affinity_of) {
+    for backend in balancers.iter().filter_map(|balancer| balancer.affinity_section) {
         *balancer_counts.entry(backend.id).or_insert(0) += 1;
     }
 
     for balancer in balancers {
-        let Some(backend) = balancer.affinity_of else { continue };
+        let Some(backend) = balancer.affinity_section else { continue };
         let is_shared = balancer_counts[&backend.id] > 1;
         if !is_shared {
             continue;

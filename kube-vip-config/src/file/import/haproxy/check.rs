@@ -329,12 +329,12 @@ fn add_request_keys(
     let host_in_option = option.words.get(5);
 
     // HAProxy sends a Host header only if one is configured. kube-vip's check can omit it only in HTTP/1.0, so a
-    // request without a host uses that version.
+    // request without a host uses that version. `None` leaves the default, HTTP/1.1.
     let has_host = host_in_option.is_some() || headers.iter().any(|header| is_host_header(header));
     let version = if is_http_1_1 && has_host { None } else { Some("HTTP/1.0") };
 
-    // kube-vip uses the key `host` both as the Host header and as the TLS server name. A Host header moves to that
-    // key only if it cannot displace a TLS server name; otherwise it stays in `headers`.
+    // kube-vip uses the key `host` both as the Host header and as the TLS server name. If there is a TLS server name, a
+    // Host header stays in `headers`. A host on the `option` line does take precedence over that name.
     let host_in_header = if tls_server_name.is_none() { take_host(&mut headers) } else { None };
     let host = host_in_header.or(host_in_option.cloned()).or(tls_server_name);
 
@@ -504,6 +504,7 @@ impl<'a> Expectation<'a> {
     fn includes_status(&self, status: &str) -> bool {
         self.value.split(',').any(|range| {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
+            // HTTP statuses always have three digits, so they compare as text in the same order as numbers.
             (first..=last).contains(&status)
         })
     }

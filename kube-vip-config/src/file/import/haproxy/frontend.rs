@@ -124,7 +124,8 @@ fn add_balancers<'a>(
         let name = if has_other_ports { format!("{name}-{range}") } else { name.to_owned() };
 
         let balancer = new_balancer(frontend_section, name, *range, binding, draft);
-        let balancer = backend::add_to(balancer, sections, *range, has_other_ports, draft)?;
+        let balancer =
+            backend::add_to_balancer(balancer, sections, *range, has_other_ports, draft)?;
 
         let listens_on_host = balancer.is_proxied() && !balancer.listen.is_empty();
         if !listens_on_host {
@@ -220,10 +221,10 @@ fn new_balancer<'a>(
     let mut vips = Vec::new();
     let mut listen = Vec::new();
     for &address in &binding.addresses {
-        // HAProxy does not assign addresses, so another program may manage one that this host lacks. It becomes a
+        // If this host lacks the address, another program may manage it, since HAProxy assigns none. So it becomes a
         // VIP only if the user has asked for VIPs with `--vip`.
         if !draft.vips.contains(&address) && draft.has_flag("vip") {
-            draft.add_vip_if_missing(section, address);
+            draft.add_vip_if_not_local(section, address);
         }
 
         if draft.vips.contains(&address) {

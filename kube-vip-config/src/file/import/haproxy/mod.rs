@@ -94,7 +94,7 @@ impl<'a> ProxySection<'a> {
         Some(line)
     }
 
-    /// Whether one of these directives comes from `defaults` rather than from the section itself.
+    /// Whether the directive `line` comes from HAProxy's `defaults` section rather than from this section itself.
     fn is_inherited(&self, line: &Statement) -> bool {
         // Ids follow the order of the file, and `defaults` comes before the section.
         line.id <= self.section.id

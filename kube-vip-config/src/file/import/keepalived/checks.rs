@@ -175,8 +175,11 @@ fn network_check(scopes: Scopes<'_>, address: SocketAddr) -> Result<Map> {
 }
 
 /// Adds the path, host and expectations of the first `url` block of keepalived's HTTP `checker` to `check`. Further
-/// URLs are omitted with a warning. If the block has no `virtualhost`, that of `host_scope` applies.
-fn add_http_keys(check: Map, checker: &Statement, host_scope: &Statement) -> Result<Map> {
+/// URLs are omitted, with a warning that kube-vip behaves differently from keepalived.
+///
+/// If the block has no `virtualhost`, it inherits that of `enclosing_block`: the checker, or its `real_server` or
+/// `virtual_server`.
+fn add_http_keys(check: Map, checker: &Statement, enclosing_block: &Statement) -> Result<Map> {
     let mut urls = checker.take_children("url");
     let Some(url) = urls.next() else { return Ok(check) };
     for other in urls {
@@ -197,7 +200,7 @@ fn add_http_keys(check: Map, checker: &Statement, host_scope: &Statement) -> Res
         .text("path", url.take_value::<String>("path")?)
         .text(
             "host",
-            url.take_value::<String>("virtualhost")?.or(host_scope.take_value("virtualhost")?),
+            url.take_value::<String>("virtualhost")?.or(enclosing_block.take_value("virtualhost")?),
         )
         .text("status", Some(status))
         .text(regex_key, url.take_value::<String>("regex")?))

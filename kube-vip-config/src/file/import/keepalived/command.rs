@@ -51,6 +51,7 @@ impl<'a> Script<'a> {
     /// Appends the lines of the text file at `path` to `code`, in lower case and without comments. A binary file is
     /// skipped. A file that cannot be read sets `is_unreadable`, unless it is a system program.
     fn append_file(&mut self, path: &str, draft: &mut Draft<'_>) -> Result<()> {
+        // `glob` lists only regular files, so a device or a pipe is never read.
         let files = draft.environment.glob(Path::new(path));
         let bytes = files.first().and_then(|file| draft.environment.read(file).ok());
         let is_system_program = path.starts_with("/bin/") || path.starts_with("/usr/bin/");
@@ -59,6 +60,7 @@ impl<'a> Script<'a> {
         }
 
         let bytes = bytes.unwrap_or_default();
+        // The import fails if it grows too large. Searching a long script counts like generating several entries.
         draft.count_toward_limit(self.statement, bytes.len() / FILE_BYTES_PER_ENTRY)?;
         let is_binary = bytes.contains(&0);
         if is_binary {

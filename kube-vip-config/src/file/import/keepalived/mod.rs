@@ -63,9 +63,10 @@ impl<'a> Instances<'a> {
     pub(super) fn convert(self, haproxy: &HaproxyOutcome, draft: &mut Draft<'a>) -> Result<()> {
         let context = Context { file: self.file, globals: &self.globals, haproxy };
         for (instance, group) in self.groups {
-            // Each instance searches the whole file for the definitions of its scripts.
+            // Each instance searches the whole file for the definitions of its scripts. Count that work toward the
+            // import's size limit, which bounds the quadratic cost.
             draft.count_toward_limit(instance, self.file.len())?;
-            let group = scripts::add_to(group, instance, context, draft)?;
+            let group = scripts::add_to_group(group, instance, context, draft)?;
             draft.groups.push(group.into_node());
         }
 

@@ -35,6 +35,7 @@ pub(super) fn convert(entry: &Statement, vip: IpAddr) -> Result<Option<Node>> {
                 has_destination = true;
             }
             _ => {
+                // The route has a part that kube-vip lacks. The user can add such a route in a `notifyMaster` script.
                 entry.omit(Level::Breaking, "a route can have only one gateway, a device, a source, a metric and a table's number; add it in `notifyMaster`");
                 return Ok(None);
             }

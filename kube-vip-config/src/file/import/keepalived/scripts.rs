@@ -75,7 +75,7 @@ impl<'a> SyncGroup<'a> {
 }
 
 /// Adds the priority, sync group, trackers and notify scripts of a keepalived `vrrp_instance` to its VRRP `group`.
-pub(super) fn add_to(
+pub(super) fn add_to_group(
     group: Map,
     instance: &Statement,
     context: Context<'_>,
@@ -84,8 +84,9 @@ pub(super) fn add_to(
     let sync_group = SyncGroup::find(context.file, instance.name());
     let trackers = Trackers::read(instance, sync_group.as_ref(), context, draft)?;
 
+    // Omitted checks count as always passing, so their positive weights become a fixed bonus on the priority.
     let group = group
-        .number("priority", Some(priority(instance, trackers.omitted_weight_sum)?))
+        .number("priority", Some(priority(instance, trackers.priority_bonus)?))
         .text("syncGroup", sync_group.as_ref().map(|sync_group| sync_group.block.name()))
         .list("track", trackers.entries.into_iter().map(Map::into_node));
 
@@ -97,12 +98,13 @@ pub(super) fn add_to(
     add_notify_keys(group, instance, sync_group_block, context, draft)
 }
 
-/// Reads a `vrrp_instance`'s priority, and adds the weights of its omitted checks, which count as always passing. They
-/// never raise it to 255, which VRRP reserves for the owner of the addresses.
-fn priority(instance: &Statement, omitted_weight_sum: i32) -> Result<i32> {
+/// Reads a `vrrp_instance`'s priority, and adds `priority_bonus`, the weights of its omitted checks. The bonus never
+/// raises it to 255, which VRRP reserves for the owner of the addresses.
+fn priority(instance: &Statement, priority_bonus: i32) -> Result<i32> {
     let configured = i32::from(instance.take_value::<u8>("priority")?.unwrap_or(DEFAULT_PRIORITY));
+    // The cap is 254, unless 255 itself is configured, which must be kept.
     let max_priority = configured.max(MAX_BACKUP_PRIORITY);
-    Ok((configured + omitted_weight_sum).min(max_priority))
+    Ok((configured + priority_bonus).min(max_priority))
 }
 
 /// Adds the notify scripts of a keepalived `vrrp_instance`, which run when its state changes, to its VRRP `group`. The
@@ -205,7 +207,7 @@ struct Trackers<'a> {
     /// The entries of the group's `track` list.
     entries: Vec<Map>,
     /// The positive weights of omitted checks of HAProxy. Hosts that still run keepalived have them too.
-    omitted_weight_sum: i32,
+    priority_bonus: i32,
     tracks_haproxy: bool,
 }
 
@@ -219,7 +221,7 @@ impl<'a> Trackers<'a> {
         draft: &mut Draft<'_>,
     ) -> Result<Self> {
         let mut trackers =
-            Self { context, entries: Vec::new(), omitted_weight_sum: 0, tracks_haproxy: false };
+            Self { context, entries: Vec::new(), priority_bonus: 0, tracks_haproxy: false };
 
         let instance_uses_weights = sync_group.is_none_or(SyncGroup::uses_weights);
         trackers.add(instance, instance_uses_weights, draft)?;
@@ -265,7 +267,8 @@ impl<'a> Trackers<'a> {
     /// with `definition_keyword`.
     ///
     /// The entry is omitted, with a note that the behaviour differs, if there is no such block, or if it has a weight
-    /// although `uses_weights` is false. A check of an HAProxy that kube-vip replaces is omitted too.
+    /// although `uses_weights` is false, as in most sync groups. A check of an HAProxy that kube-vip replaces is
+    /// omitted too.
     fn add_check(
         &mut self,
         entry: &Statement,
@@ -295,9 +298,10 @@ impl<'a> Trackers<'a> {
             let named_tracker = tracker.text("name", Some(name)).number("weight", weight);
             self.entries.push(named_tracker);
         } else {
-            // The check of a replaced HAProxy counts as always passing, so a positive weight always raises the
-            // priority.
-            self.omitted_weight_sum += i32::from(weight.unwrap_or(0).max(0));
+            // There is no tracker, so this is a check of a replaced HAProxy. It counts as always passing, so a positive
+            // weight always raises the priority.
+            let positive_weight = weight.unwrap_or(0).max(0);
+            self.priority_bonus += i32::from(positive_weight);
         }
         Ok(())
     }
@@ -316,12 +320,13 @@ impl<'a> Trackers<'a> {
         let account = take_user_and_group(definition);
         self.tracks_haproxy |= script.mentions_haproxy();
 
+        // Omit a script that would always fail once HAProxy is gone.
         if script.breaks_without_haproxy(self.context.haproxy) {
             omit_haproxy_check(definition, command_line);
             return Ok(None);
         }
-        // HAProxy listens on every host. kube-vip listens on a VIP only while it owns that, and has no socket for a
-        // port that the kernel balances.
+        // Warn of a script that looks for a listening socket. HAProxy has one on every host. kube-vip has one for a VIP
+        // only on the VIP's owner, and none if the kernel balances the port.
         if script.looks_for_listener(self.context.haproxy) {
             statement.report_breaking(
                 "it seems to look for HAProxy's listening socket, which a port on a VIP or in the kernel lacks; \
@@ -376,8 +381,8 @@ impl<'a> Trackers<'a> {
 
 /// Omits a `vrrp_script` that checks HAProxy, which kube-vip replaces.
 ///
-/// Nothing is lost if `command` is a single one such as `pidof haproxy`. Any other may check more than HAProxy, so the
-/// user is told to add those checks to the key `track`.
+/// A simple `command` such as `pidof haproxy` checks nothing else, so omitting it has no effect. A more complex command
+/// may also check other things. The message tells the user to add those checks to the key `track`.
 fn omit_haproxy_check(definition: &Statement, command: &str) {
     let checks_only_haproxy = command.ends_with(" haproxy") && !command.contains(['&', ';', '|']);
     let level = if checks_only_haproxy { Level::NoEffect } else { Level::Different };
@@ -415,6 +420,9 @@ fn effective_weight(entry: &Statement, definition: &Statement) -> Result<Option<
 }
 
 /// Reads the `weight N` option of a keepalived tracker, and warns about `reverse`, which kube-vip lacks.
+///
+/// The statement is either `NAME weight N [reverse]` or `weight N [reverse]`. So the search for `weight` starts at word
+/// 0, and that for `reverse` at word 1.
 fn read_weight(statement: &Statement) -> Result<Option<i16>> {
     if statement.take_option(1, "reverse").is_some() {
         statement.report_breaking("`reverse` is not supported; invert the check");

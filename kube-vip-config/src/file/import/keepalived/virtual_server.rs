@@ -213,7 +213,7 @@ fn read_vips_by_port(
         draft.count_toward_limit(line, addresses.len())?;
 
         for address in addresses {
-            draft.add_vip_if_missing(line, address);
+            draft.add_vip_if_not_local(line, address);
             if draft.vips.contains(&address) {
                 let port = line.parse_word(port_index)?;
                 vips_by_port.entry(port).or_default().push(address);
