@@ -152,12 +152,12 @@ pub fn frame(bytes: &[u8]) {
     }
 }
 
-/// The contents of a lock file.
+/// Fuzzes the parsing of a lock file.
 pub fn lock(bytes: &[u8]) {
     let _ = holder_of(bytes).to_string();
 }
 
-/// `/proc/self/mountinfo`, which contains user-chosen names.
+/// Fuzzes the parsing of `/proc/self/mountinfo`, which contains user-chosen names.
 pub fn mountinfo(bytes: &[u8]) {
     let _ = mounts(&String::from_utf8_lossy(bytes));
 }
@@ -190,7 +190,7 @@ pub fn netlink(bytes: &[u8]) {
     }
 }
 
-/// A file of saved state, and the content of its parts.
+/// Fuzzes the parsing of a file of saved state: its framing, and each format of Kubernetes objects that it may hold.
 pub fn saved(bytes: &[u8]) {
     crate::linux::state_file::fuzz(bytes);
     kube_vip_kubernetes::fuzzing::saved_part(bytes);

@@ -88,7 +88,7 @@ fn filter(text: &str) -> anyhow::Result<EnvFilter> {
     check_levels(text)?;
 
     let defaults = if text == "off" { "" } else { QUIET_LIBRARIES };
-    let directives: Vec<_> = text.split(',').map(with_current_target).collect();
+    let directives: Vec<_> = text.split(',').map(translate_old_module_path).collect();
     EnvFilter::builder()
         .parse(format!("{defaults}{}", directives.join(",")))
         .with_context(|| format!("invalid log level {text:?}"))
@@ -109,7 +109,7 @@ fn check_levels(text: &str) -> anyhow::Result<()> {
 }
 
 /// Rewrites a log filter directive that names a module by its former path, such as `kube_vip::dhcp=debug`.
-fn with_current_target(directive: &str) -> String {
+fn translate_old_module_path(directive: &str) -> String {
     let Some(target) = directive.trim().strip_prefix("kube_vip::") else {
         return directive.to_owned();
     };

@@ -21,14 +21,14 @@ const IDLE_FACTOR: u32 = 20;
 pub(super) async fn replicate_sessions(sessions: Sessions, peers: Option<Weak<Peers>>) {
     let mut scan_time = Duration::ZERO;
     loop {
-        // Slow scans run less often, which limits their share of the CPU. `beat` aligns the wakeup with the agent's
-        // other timers.
+        // Slow scans run less often, which limits their share of the CPU. The wakeup is aligned with the agent's other
+        // timers.
         beat::sleep(SCAN_INTERVAL.max(scan_time * IDLE_FACTOR)).await;
         if sessions.are_unused() {
             continue;
         }
 
-        // `look` records each client's latest backend from the eBPF flow maps, and expires old sessions.
+        // The scan records each client's latest backend from the eBPF flow maps, and expires old sessions.
         let start = Instant::now();
         let sessions_to_scan = sessions.clone();
         if let Ok(Err(error)) = spawn_blocking(move || sessions_to_scan.look()).await {
@@ -36,6 +36,7 @@ pub(super) async fn replicate_sessions(sessions: Sessions, peers: Option<Weak<Pe
         }
         scan_time = start.elapsed();
 
+        // Send the new sessions to the peers.
         if let Some(peers) = peers.as_ref().and_then(Weak::upgrade) {
             peers.tell_sessions();
         }

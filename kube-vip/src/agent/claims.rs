@@ -39,10 +39,10 @@ impl Agent {
 fn is_conflict(state: &State, claim: &Claim) -> bool {
     let Claim { address, mac, by: protocol, .. } = *claim;
 
-    // Ignore a claim to a VIP without an owner, and one from the VIP's virtual MAC address, which every owner uses. A
-    // grant means that the owner is this host.
+    // Ignore a claim to a VIP without an owner, and one from the VIP's virtual MAC address, which every owner uses.
     let vip = state.desired.dataplane.vips.get(&address);
-    let has_owner = vip.is_some_and(|vip| vip.grant.is_some() || vip.owner.is_some());
+    let is_owned_here = vip.is_some_and(|vip| vip.grant.is_some());
+    let has_owner = is_owned_here || vip.is_some_and(|vip| vip.owner.is_some());
     let is_virtual_mac = state.config.vips.macvlan(&address).is_some_and(|link| link.mac == mac.0);
     if !has_owner || is_virtual_mac {
         debug!(%address, %mac, protocol, "ignoring VIP announcement");
@@ -57,8 +57,8 @@ fn is_conflict(state: &State, claim: &Claim) -> bool {
         return false;
     }
 
-    // A VRRP master need not be a peer, so a backup cannot recognise its MAC address. A backup is a host with no
-    // ownership time remaining.
+    // Under VRRP, a host that does not own the VIP is a backup. It must accept any claim as the master's, because the
+    // master need not be a known peer.
     let uses_vrrp = state.config.election.vrrp().is_some();
     let is_vrrp_backup = uses_vrrp && state.drivers.dataplane.fence().remaining(&address).is_none();
     !is_vrrp_backup
@@ -78,10 +78,10 @@ fn handle_conflict(state: &mut State, claim: Claim) {
 
     let is_owner =
         state.desired.dataplane.vips.get(&address).is_some_and(|vip| vip.grant.is_some());
-    let must_not_defend = !is_owner || state.member_at(mac).is_some();
+    let only_record = !is_owner || state.member_at(mac).is_some();
 
-    // `note` records the claim, and limits how often a VIP is defended.
-    let should_defend = state.conflicts.note(claim, must_not_defend, Instant::now());
+    // Record the claim. The result says whether to defend the VIP now, which is rate-limited.
+    let should_defend = state.conflicts.note(claim, only_record, Instant::now());
     if should_defend {
         info!(%address, %mac, "defending the VIP with an announcement (RFC 5227 §2.4)");
         state.drivers.defend(address);

@@ -26,6 +26,7 @@ pub(super) async fn advance(
     stalled: Arc<Notify>,
 ) {
     while heartbeat.changed().await.is_ok() {
+        // Write the current time. The result says whether the previous one had expired.
         let had_stalled = clock_writer.lock().await.set();
         match had_stalled {
             Ok(true) => stalled.notify_one(),

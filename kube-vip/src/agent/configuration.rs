@@ -24,7 +24,7 @@ pub(super) struct Configs {
     /// Pruned, and without the peers that only the quorum knows.
     pub(super) active: Arc<Config>,
     /// The result of pruning depends on interfaces or other instances.
-    needs_recheck: bool,
+    needs_repruning: bool,
     /// A newer configuration that this host cannot run yet.
     deferred: Option<Config>,
     /// The Service ports for the next plan, if they have changed.
@@ -33,15 +33,16 @@ pub(super) struct Configs {
 }
 
 impl Configs {
-    /// Starts from the `requested` configuration. The active one is a copy without the VIPs that this host cannot
-    /// serve.
+    /// Starts from the `requested` configuration. The active one is a pruned copy, without the VIPs that this host
+    /// cannot serve. Pruning must be repeated later if its result depends on interfaces or other instances.
     pub(super) fn new(requested: Config, links: &Links, mut locks: VipLocks) -> Self {
         let mut active = requested.clone();
-        let needs_recheck = prune(&mut active, links, &mut locks);
+        let needs_repruning = prune(&mut active, links, &mut locks);
         Self {
             requested,
             active: Arc::new(active),
-            needs_recheck,
+            needs_repruning,
+            // No refused configuration awaits a retry, and no changed Service ports await a plan.
             deferred: None,
             next_ports: None,
             locks,
@@ -58,16 +59,16 @@ impl Configs {
         links: &Links,
         is_kubernetes: bool,
     ) -> anyhow::Result<Config> {
-        // `needs_recheck` means that the servable VIPs may change with the host's interfaces or with other instances'
-        // locks, so that pruning must be repeated periodically.
         let mut new = requested.clone();
-        let needs_recheck = prune(&mut new, links, &mut self.locks);
+        // Pruning must be repeated later if its result depends on the host's interfaces or on other instances' locks.
+        let needs_repruning = prune(&mut new, links, &mut self.locks);
 
-        // Interfaces that were added automatically stay in use. In Kubernetes, removing one may require reattaching the
-        // eBPF programs. On a plain host, removed backends may still have connections through them.
+        // Keep using the interfaces that the new configuration no longer needs.
         if is_kubernetes {
+            // All uplinks share one kind of eBPF hook, so removing one could force the others to be reattached.
             keep_uplinks(&mut new, &self.active, links);
         } else {
+            // Backends that have left the file may still have connections through the interfaces that lead to them.
             keep_backend_links(&mut new, &self.requested, &self.active, links);
         }
 
@@ -77,7 +78,7 @@ impl Configs {
         self.locks.change(new.vips.addresses().copied())?;
 
         self.requested = requested;
-        self.needs_recheck = needs_recheck;
+        self.needs_repruning = needs_repruning;
 
         // No refused configuration is left to retry.
         self.deferred = None;
@@ -97,7 +98,8 @@ impl Configs {
 
         // Whether a VIP that asks for a certain interface can be served may change with the host's interfaces.
         for address in self.requested.vips.differences(&new.vips) {
-            self.needs_recheck |= new.vips.get(address).is_some_and(|vip| vip.interface.is_some());
+            self.needs_repruning |=
+                new.vips.get(address).is_some_and(|vip| vip.interface.is_some());
         }
         self.requested = new.clone();
         Some(pruned)
@@ -110,8 +112,10 @@ impl Agent {
     /// Returns `true` only for a change of endpoints that was written directly to the data plane. In all other cases,
     /// the caller must reconcile.
     pub(super) async fn apply_change(&mut self, change: Result<Change, ConfigError>) -> bool {
+        // An owned guard does not borrow `self`, which the methods below need mutably.
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
-        // Wake any `kube-vip reload` command that waits for the file to be read.
+        // Wake any `kube-vip reload` command that waits for the file to be read. It sees the result only once the lock
+        // is released.
         state.reloaded.send_replace(());
 
         match change {
@@ -119,8 +123,8 @@ impl Agent {
             Ok(Change::All(config, ports)) => {
                 // Store the Service ports and the configuration for the next plan.
                 self.set_next_ports(state, &ports);
-                let is_activated = self.apply_config_incrementally(state, &config);
-                if !is_activated {
+                let needs_full_validation = !self.apply_config_incrementally(state, &config);
+                if needs_full_validation {
                     self.apply_config(state, *config);
                 }
             }
@@ -183,7 +187,7 @@ impl Agent {
         let verdicts = state.connections.verdicts();
 
         let has_last_plan_failed = !state.failures.is_empty();
-        if has_last_plan_failed || self.peers.needs_full_plan_for_each_change() {
+        if has_last_plan_failed || self.peers.is_some_agent_away() {
             return false;
         }
         self.planner.update_endpoints(changed, &verdicts, &mut state.view, &mut state.desired)
@@ -273,12 +277,12 @@ impl Agent {
 
     /// Tries again to apply what did not fit the host earlier: a refused configuration, or VIPs that were left out of
     /// the active one. An interface may have gained an address since, or another instance may have released a VIP.
-    pub(super) async fn retry_deferred(&mut self) {
+    pub(super) async fn retry_configuration(&mut self) {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
         if let Some(deferred) = self.configs.deferred.take() {
             return self.apply_config(state, deferred);
         }
-        if !self.configs.needs_recheck {
+        if !self.configs.needs_repruning {
             return;
         }
 
@@ -310,7 +314,6 @@ impl Agent {
 
         let before = std::mem::replace(&mut state.config, config);
 
-        // `has_same_rest` compares everything but VIPs and Services.
         let only_vips_or_services_changed = before.has_same_rest(&state.config);
         if !only_vips_or_services_changed {
             self.resolve_next_hops(state);
@@ -332,11 +335,11 @@ fn adjust_peers_to_quorum(config: &mut Arc<Config>, member: &Member) {
 }
 
 /// The limits that apply after a reload asks for the `requested` ones. The eBPF maps keep their sizes until the next
-/// start, so only IPv6 can change. It can be turned off again only while the loaded programs lack it.
+/// start, so only IPv6 can change. Once programs with IPv6 are loaded, it stays on.
 fn limits_after_reload(state: &State, requested: &Limits) -> Limits {
     let current = &state.config.limits;
-    let has_ipv6 = current.ipv6 && !state.lacks_ipv6();
-    Limits { ipv6: has_ipv6 || requested.ipv6, ..current.clone() }
+    let is_ipv6_loaded = current.ipv6 && !state.lacks_ipv6();
+    Limits { ipv6: is_ipv6_loaded || requested.ipv6, ..current.clone() }
 }
 
 /// Records why a new configuration was rejected, and logs the reason unless it is the same as last time.

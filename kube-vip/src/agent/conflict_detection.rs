@@ -90,7 +90,7 @@ impl ConflictDetector {
     ///
     /// `has_passed_on_any_host` tells whether a VIP has passed conflict detection before, or returns `None` if the
     /// election keeps no such record. `first_epoch` is the epoch of a VIP's very first owner.
-    pub(super) fn withhold_conflicts(
+    pub(super) fn withhold_unverified_vips(
         &mut self,
         roles: &mut VipRoles,
         first_epoch: u64,
@@ -103,12 +103,12 @@ impl ConflictDetector {
                 continue;
             }
 
-            // Without a record, only the first owner of a VIP checks it, and all other hosts rely on that check.
+            // Without a record, only the first owner of a VIP must check it. All other hosts rely on that check.
             let is_first_owner = role == VipRole::Owner { epoch: first_epoch };
-            let has_passed_earlier = has_passed_on_any_host(&vip).unwrap_or(!is_first_owner);
+            let may_skip_check = has_passed_on_any_host(&vip).unwrap_or(!is_first_owner);
             let answer = self.results.borrow().get(&vip).cloned();
 
-            if has_passed_earlier || matches!(answer, Some(ProbeResult::Nobody)) {
+            if may_skip_check || matches!(answer, Some(ProbeResult::Nobody)) {
                 self.mark_conflict_free(&vip);
             } else if matches!(role, VipRole::Owner { .. }) {
                 roles.insert(vip, VipRole::Follower { owner: None });
@@ -177,7 +177,7 @@ mod tests {
         };
         conflict_detector.update_probe_targets(&config, &links);
         let mut roles: VipRoles = [(VIP, state)].into();
-        conflict_detector.withhold_conflicts(&mut roles, epoch, |_| None);
+        conflict_detector.withhold_unverified_vips(&mut roles, epoch, |_| None);
         let owns = matches!(roles.get(&VIP), Some(VipRole::Owner { .. }));
         let asks = !conflict_detector.targets.borrow().addresses.is_empty();
         assert_eq!(conflict_detector.notice().is_some(), !conflict_detector.conflicts.is_empty());

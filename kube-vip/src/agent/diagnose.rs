@@ -20,8 +20,9 @@ use crate::status::{Code, Condition, HOST, Status};
 use crate::text::quote;
 use crate::tools::doctor::{Examination, Running, Subject, examine};
 
-/// Describes the running agent for the checks of `kube-vip doctor`. Only the VIPs that pass `is_relevant` are included.
-/// They are split into those that this host owns, and those that another host announces on the link.
+/// Describes the running agent as the subject that the checks of `kube-vip doctor` examine. Only the VIPs that pass
+/// `is_relevant` are included. They are split into those that this host owns, and those that another host announces on
+/// the link.
 fn describe_agent(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
     let mut owned = BTreeSet::new();
     let mut owned_elsewhere = BTreeSet::new();
@@ -34,7 +35,8 @@ fn describe_agent(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) ->
         let has_owner = vip.owner.is_some() || !snapshot.config.election.fails_over();
         let is_owned_here = vip.grant.is_some();
 
-        // The checks probe other hosts' VIPs by ARP or NDP, which works only on the link.
+        // The checks probe other hosts' VIPs by ARP or NDP. That does not work for a routed VIP, and a host's own
+        // address is not a real VIP.
         let is_announced_on_link = !vip.routed && !vip.host_address;
         if is_owned_here {
             owned.insert(*address);
@@ -44,7 +46,8 @@ fn describe_agent(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) ->
     }
 
     let connected_peers = snapshot.reached.clone();
-    let kubernetes = snapshot.manager.as_ref().map(|manager| {
+    let kubernetes_settings = snapshot.manager.as_ref();
+    let kubernetes = kubernetes_settings.map(|manager| {
         let access = api::access(manager).with_installation(snapshot.installation.clone());
         (manager.clone(), access)
     });
@@ -80,11 +83,12 @@ fn status_by_name(snapshot: &Snapshot, name: &str) -> Result<Status> {
     }
 
     let quoted = quote(name);
+    // HTTP proxies are tested only by a plain `kube-vip doctor`, without an argument.
     if snapshot.config.http_balancers.iter().any(|proxy| proxy.name == name) {
         bail!("{quoted} is an HTTP proxy, whose backends `kube-vip doctor` tests without a name");
     }
-    let is_kubernetes = snapshot.manager.is_some();
-    if !is_kubernetes {
+    let kubernetes_settings = &snapshot.manager;
+    if kubernetes_settings.is_none() {
         bail!("unknown load balancer {quoted}; `kube-vip status` lists them");
     }
 
@@ -99,7 +103,7 @@ fn status_by_name(snapshot: &Snapshot, name: &str) -> Result<Status> {
 }
 
 /// The balanced ports of the Services and frontends in `status`, as the connection monitor identifies them.
-fn ports(snapshot: &Snapshot, status: &Status) -> Vec<Port> {
+fn balanced_ports(snapshot: &Snapshot, status: &Status) -> Vec<Port> {
     let mut names = BTreeSet::new();
     for service in &status.services {
         names.insert(format!("{}/{}", service.namespace, service.name));
@@ -112,19 +116,20 @@ fn ports(snapshot: &Snapshot, status: &Status) -> Vec<Port> {
     inputs.all_ports().filter(|port| names.contains(inputs.name(*port))).collect()
 }
 
-/// Probes the path of the named Service or load balancer, and returns the result of each step.
+/// Probes the path that connections to the named Service or load balancer take. Returns a result for each step of that
+/// path, such as the firewall or the reply.
 async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     let snapshot = reader.read(Some(name)).await;
     let status = status_by_name(&snapshot, name)?;
-    let ports = ports(&snapshot, &status);
+    let ports = balanced_ports(&snapshot, &status);
 
     // Describe the agent with only the VIPs of this Service or load balancer.
     let agent =
         describe_agent(&snapshot, |address| status.vips.iter().any(|vip| vip.address == *address));
     drop(snapshot);
 
-    // Run the probes.
     let running = agent.running.as_ref().context("the agent is not running")?;
+    // Send the probes, and wait for their results.
     let (examination, duplicate_addresses) = Examination::of(&agent, running, ports).await?;
 
     // The probes have taken time, so the steps use a fresh status.
@@ -152,10 +157,13 @@ fn add_unready_reasons(steps: &mut Vec<Step>, snapshot: &Snapshot, host: &str) {
 /// Runs the checks of `kube-vip doctor` on this host. Returns their findings with the problems that the agent already
 /// knows, ranked by importance.
 pub(super) async fn diagnose_agent(reader: &Reader) -> Vec<Condition> {
-    let subject = describe_agent(&*reader.read(None).await, |_| true);
+    let no_service_filter = None;
+    let every_vip = |_: &IpAddr| true;
+    let subject = describe_agent(&*reader.read(no_service_filter).await, every_vip);
     let mut found = examine(subject).await;
-    // The data plane intercepts answers to the address probes, so the status is read after them.
-    status::add_conditions(&mut found, &*reader.read(None).await);
+    // The checks probe for duplicate addresses. The data plane intercepts the answers and records them as conflicts, so
+    // the agent's state is read again.
+    status::add_conditions(&mut found, &*reader.read(no_service_filter).await);
     Condition::rank(found)
 }
 
@@ -178,7 +186,8 @@ pub(super) async fn conditions(reader: Reader, scope: Scope) -> ConditionsRespon
     ConditionsResponse::Conditions(conditions)
 }
 
-/// Examines this host for a configuration file, without a running agent.
+/// Runs the checks of `kube-vip doctor` before any agent is started. Returns the problems that `config`, read from a
+/// file, would have on this host.
 pub(crate) async fn file(mut config: Config) -> Result<Vec<Condition>> {
     let mut found = Vec::new();
     if let Err(error) = check_file(config.clone()).await {

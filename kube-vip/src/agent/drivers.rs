@@ -47,10 +47,10 @@ pub(super) fn announcers(
         all.push(Box::new(link_announcer(dataplane)?));
     }
 
-    // With `is_mixed`, some addresses may be announced by BGP although the others are announced on a link.
+    let may_mix_link_and_bgp = config.features.is_mixed;
     if let Some(Routing { table: Some(table), .. }) = &config.routing {
         all.push(Box::new(TableAnnouncer::new(table.clone(), &run_dir(), &config.instance)?));
-    } else if config.routing.is_some() || config.features.is_mixed {
+    } else if config.routing.is_some() || may_mix_link_and_bgp {
         let is_agent_stalled = move || heartbeat.borrow().elapsed() > STALL_TIMEOUT;
         all.push(Box::new(BgpAnnouncer::new(is_agent_stalled)));
     }
@@ -108,7 +108,8 @@ impl Drivers {
         }
     }
 
-    /// Runs each driver's periodic upkeep. Called once a second.
+    /// Runs each driver's periodic upkeep. Called once a second. As in [`Self::build`], the drivers run in reverse
+    /// order, so that the addresses are renewed last.
     pub(super) async fn tick(&mut self, desired: &Desired) {
         for driver in self.all().into_iter().rev() {
             driver.tick(desired).await;
@@ -120,7 +121,8 @@ impl Drivers {
     pub(super) async fn close(&mut self) {
         let fence = self.dataplane.fence();
         let mut outcome = Outcome::default();
-        outcome.fail(fence.give_up_all().err());
+        let error_if_any = fence.give_up_all().err();
+        outcome.fail(error_if_any);
 
         for driver in self.all() {
             driver.close(&fence, &mut outcome).await;
@@ -168,9 +170,10 @@ impl Drivers {
         self.announcers.iter().flat_map(|announcer| announcer.sessions()).collect()
     }
 
-    /// The reason why no router receives this host's routes; `None` if any does.
+    /// The error of the first announcer whose routes reach no router; `None` if there is no such announcer.
     pub(super) fn announce_error(&self) -> Option<String> {
-        self.announcers.iter().find(|announcer| !announcer.is_heard())?.trouble()
+        let failing_announcer = self.announcers.iter().find(|announcer| !announcer.is_heard())?;
+        failing_announcer.trouble()
     }
 
     /// Announces `vip` again, because another host has claimed it.

@@ -21,26 +21,36 @@ pub(super) struct Handover {
 
 impl Handover {
     /// Whether to withdraw all of this node's routes, because it cannot forward to Pods while a peer can.
-    pub(super) fn should_withdraw_routes(config: &Config, verdicts: &Verdicts) -> bool {
+    pub(super) fn should_withdraw_for_forwarding_fault(
+        config: &Config,
+        verdicts: &Verdicts,
+    ) -> bool {
         if !should_hand_over(config, verdicts) {
             return false;
         }
 
-        // The control plane's VIP works without forwarding, so its route must not be withdrawn with the others.
+        // The caller withdraws all routes or none. The control plane's VIP works without forwarding, and must keep its
+        // route.
         let has_control_plane_vip = config.vips.records().any(|vip| !vip.of_service);
         !has_control_plane_vip
     }
 
     /// Returns the addresses that this node must not own now. A node that cannot forward to Pods, while a peer can,
     /// offers its Service addresses to the peers by giving them up for a while.
-    pub(super) fn update(&mut self, view: &View, verdicts: &Verdicts, now: Instant) -> Vec<IpAddr> {
+    pub(super) fn addresses_to_give_up(
+        &mut self,
+        view: &View,
+        verdicts: &Verdicts,
+        now: Instant,
+    ) -> Vec<IpAddr> {
         if !should_hand_over(&view.config, verdicts) {
             self.offer_started_at = None;
             return Vec::new();
         }
 
         let movable = movable_addresses(&view.config);
-        self.schedule_offer(&movable, &view.standings, now);
+        let roles = &view.standings;
+        self.start_offer_if_due(&movable, roles, now);
 
         let is_offering = self.offer_started_at.is_some_and(|start| now < start + OFFER_DURATION);
         if is_offering { movable } else { Vec::new() }
@@ -48,14 +58,14 @@ impl Handover {
 
     /// Starts an offer if this node owns any of `addresses`: it gives them up for [`OFFER_DURATION`], so that peers can
     /// take them. Offers are rate-limited.
-    fn schedule_offer(&mut self, addresses: &[IpAddr], roles: &VipRoles, now: Instant) {
-        // After an offer that the peers have not taken completely, the next one comes much later.
+    fn start_offer_if_due(&mut self, addresses: &[IpAddr], roles: &VipRoles, now: Instant) {
+        // If some address has no other owner, the last offer has failed, and the next one comes much later.
         let have_all_moved = addresses
             .iter()
             .all(|vip| matches!(roles.get(vip), Some(VipRole::Follower { owner: Some(_) })));
         let offer_interval = if have_all_moved { OFFER_DURATION } else { FAILED_OFFER_BACKOFF };
 
-        // The start time of the last offer blocks a new one, until it is forgotten here.
+        // `offer_started_at` stays set until the next offer is allowed.
         if self.offer_started_at.is_some_and(|start| start + offer_interval <= now) {
             self.offer_started_at = None;
         }

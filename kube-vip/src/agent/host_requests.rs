@@ -109,12 +109,10 @@ async fn reread_file(reader: &Reader) -> Result<()> {
         "this agent follows the Kubernetes API, and has no file to reload"
     );
 
-    // Without a file, `config_path` holds the text "the command line". An absolute path thus names a file, even one
-    // that is missing at the moment.
-    ensure!(
-        state.config_path.is_absolute() || state.config_path.exists(),
-        "this agent has no file to reload"
-    );
+    // An agent without a file has a description in `config_path`, such as "the command line". A description is never an
+    // absolute path, so such a path counts even while its file is missing.
+    let has_file = state.config_path.is_absolute() || state.config_path.exists();
+    ensure!(has_file, "this agent has no file to reload");
     let mut reloaded = state.reloaded.subscribe();
     drop(state);
 

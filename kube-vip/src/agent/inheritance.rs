@@ -53,20 +53,22 @@ impl Inheritance {
             return;
         }
 
-        for (address, role) in previous.standings.iter() {
+        let previous_roles = &previous.standings;
+        for (address, role) in previous_roles.iter() {
             if matches!(role, VipRole::Owner { .. }) && can_keep(&previous.config, address) {
                 self.deadlines.insert(*address, now + LAPSE_TIMEOUT);
             }
         }
     }
 
-    /// Forgets the addresses whose owner is known, and adds the others to `view`.
-    pub(super) fn update(&mut self, view: &mut View, now: Instant) {
+    /// Writes into `view` the VIPs that stay assigned to this host although it does not own them, such as those that a
+    /// killed agent has left. A VIP is dropped once the election has named its owner, or its deadline has passed.
+    pub(super) fn write_into(&mut self, view: &mut View, now: Instant) {
         self.deadlines.retain(|address, deadline| now < *deadline && is_undecided(view, address));
         view.set_inherited_addresses(self.deadlines.keys().copied().collect());
     }
 
-    /// The delay until [`Self::update`] should be called again. `None` if no address is waiting for its owner.
+    /// The delay until [`Self::write_into`] should be called again. `None` if no address is waiting for its owner.
     pub(super) fn time_to_next_update(&self) -> Option<Duration> {
         (!self.deadlines.is_empty()).then_some(POLL_INTERVAL)
     }
@@ -74,9 +76,9 @@ impl Inheritance {
 
 /// Whether `address` may stay assigned to this host while the election has not named its owner.
 fn can_keep(config: &Config, address: &IpAddr) -> bool {
-    let is_elected = config.vips.get(address).is_some_and(|vip| vip.owner != Owner::Everyone);
-    // A tunnel exists only on its owner.
-    is_elected && config.election.fails_over() && config.tunnel(address).is_none()
+    let needs_election = config.vips.get(address).is_some_and(|vip| vip.owner != Owner::Everyone);
+    // Without failover, the owner is fixed, so there is no election to wait for. A tunnel exists only on its owner.
+    needs_election && config.election.fails_over() && config.tunnel(address).is_none()
 }
 
 /// Whether the election has yet to either grant `address` to this host, or name another host as its owner.

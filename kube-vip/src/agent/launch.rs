@@ -136,16 +136,16 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     result
 }
 
-/// Connects to the cluster. To save time, the eBPF programs are loaded meanwhile, provided that the cluster fits the
-/// minimum map sizes.
+/// Connects to the cluster. To save time, the eBPF programs are loaded meanwhile, provided that the least limits, which
+/// are the smallest map sizes, suffice for the cluster.
 async fn join_and_preload(
     manager: &Manager,
     options: ManagerOptions,
     preload: &mut Preload,
 ) -> anyhow::Result<Setup> {
-    let server = kubernetes::api::access(manager).with_installation(options.installation.clone());
-    let server = kubernetes::saved::enable(server, manager).await;
-    let smallest_limits = with_max_flows(&least_limits(manager), options.max_flows);
+    let api = kubernetes::api::access(manager).with_installation(options.installation.clone());
+    let server = kubernetes::saved::enable(api, manager).await;
+    let preload_limits = with_max_flows(&least_limits(manager), options.max_flows);
     let mut joining = pin!(kubernetes::join(manager.clone(), options, server.clone()));
 
     // Find out how large the cluster is while the connection proceeds. Programs that were loaded with too small maps
@@ -157,7 +157,7 @@ async fn join_and_preload(
     };
     if !needs_larger_maps {
         let ipv6 = manager.control_plane.iter().flat_map(|plane| &plane.vips).any(IpAddr::is_ipv6);
-        preload.start(&Limits { ipv6, ..smallest_limits });
+        preload.start(&Limits { ipv6, ..preload_limits });
     }
 
     joining.await

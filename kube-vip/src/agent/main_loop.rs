@@ -112,7 +112,7 @@ impl Agent {
                 () = connection_monitor.changed() => Next::Reconcile,
                 loaded = self.ipv6_upgrade.loaded() => self.handle_ipv6_programs(loaded, tasks).await,
                 Some(()) = conflict_probe_changed => Next::Reconcile,
-                () = self.sources.changed() => self.handle_observation().await,
+                () = self.sources.changed() => self.handle_network_change().await,
 
                 () = sleep_until(next_plan_at.unwrap_or_else(Instant::now)), if next_plan_at.is_some() => {
                     Next::Reconcile
@@ -150,10 +150,11 @@ impl Agent {
         Next::Reconcile
     }
 
-    /// Handles a new observation of the host or its network. It may show an interface that a Service has waited for.
-    async fn handle_observation(&mut self) -> Next {
+    /// Handles a change in the host's interfaces, its peers or its backends' health. An interface may have appeared
+    /// that a Service has waited for, so the configuration is tried again.
+    async fn handle_network_change(&mut self) -> Next {
         if self.awaits_uplinks().await {
-            self.retry_deferred().await;
+            self.retry_configuration().await;
         }
         Next::Reconcile
     }
@@ -162,7 +163,7 @@ impl Agent {
     /// configuration that did not fit the host, and returns freed memory to the system.
     async fn prepare_resync(&mut self) -> Next {
         self.is_audit_due = true;
-        self.retry_deferred().await;
+        self.retry_configuration().await;
         memory::return_freed();
         Next::Reconcile
     }
@@ -207,6 +208,7 @@ impl Agent {
         is_pod && cluster.options.keeps_pinned_programs && state.drivers.dataplane.is_pinned()
     }
 
+    /// Announces VIPs of this host again by ARP or NDP, because another agent has answered for them.
     async fn defend(&self, addresses: Vec<IpAddr>) {
         let state = self.state.lock().await;
         for address in addresses {
@@ -214,7 +216,8 @@ impl Agent {
         }
     }
 
-    /// Whether a Service may be waiting for an interface that a feature creates.
+    /// Whether the configuration needs interfaces that an optional feature creates, such as VLAN links. A Service
+    /// cannot be served until its interface exists.
     async fn awaits_uplinks(&self) -> bool {
         let features = &self.state.lock().await.drivers.features;
         features.iter().any(|feature| feature.creates_uplinks(&self.configs.active))
@@ -231,7 +234,8 @@ impl Agent {
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
 
-        // The conntrack driver will act on these Services in the next tick. By then, the plan has caught up with them.
+        // From the Services, the conntrack driver finds new UDP ports, whose stale entries it must delete. It does so
+        // only in the next tick, when the plan has those ports too.
         if let Some(services) = state.cluster.as_ref().and_then(Cluster::services) {
             state.drivers.conntrack.update_services(services);
         }
@@ -239,7 +243,7 @@ impl Agent {
         // Report the results of the connection monitor.
         let monitor = state.connections.for_report();
         report_to_kubernetes(state, &monitor, &mut self.connection_events);
-        report_connections_of_peers(state, &monitor);
+        report_stray_connections(state, &monitor);
 
         let have_peers_changed = self.peers.tick(state, &self.sources);
         if have_peers_changed { Next::Reconcile } else { Next::Wait }
@@ -256,8 +260,8 @@ impl Agent {
 
         self.election.tick(&self.configs.active, &ports).await;
 
-        // In a Raft quorum, the leader needs each member's health check results. A first check that passes does not
-        // wake the main loop, so the report is repeated here while the last one had checks without a result.
+        // In a Raft quorum, each member reports its health check results to the leader. The main loop is not woken when
+        // a new check passes. So the results are sent again here, until every check has one.
         if let Some(member) = self.election.member()
             && member.has_undecided_checks()
         {
@@ -272,14 +276,19 @@ impl Agent {
         let dataplane = &state.drivers.dataplane;
         let now = Instant::now();
 
+        // Routes are also held back until the local API server's health is known.
+        let has_or_expects_routes = state.has_routes() || state.awaits_api_server_health();
+
         // Each entry is the time after which one component must be evaluated again.
-        let has_or_expects_routes = state.has_routes() || state.awaits_server();
         let mut timers = vec![
             self.election.summary().changes_in,
             self.ipv6_upgrade.retry_in(),
+            // Routes that are held back at startup.
             self.convergence.time_to_next_update(has_or_expects_routes),
+            // Addresses that are offered to the peers.
             self.handover.time_to_next_update(now),
             self.peers.time_to_next_update(now),
+            // Addresses that stay assigned until their owner is known.
             self.inheritance.time_to_next_update(),
             dataplane.changes_in(),
         ];
@@ -292,7 +301,7 @@ impl Agent {
         // Problems of Services, and of the network paths to peers, are reported to Kubernetes once they have lasted a
         // while. The minimum delay keeps a report that cannot be sent from making the main loop spin.
         let service_problem_due_in =
-            state.cluster.as_ref().and_then(|cluster| cluster.reporter.settles_in(now));
+            state.cluster.as_ref().and_then(|cluster| cluster.reporter.next_problem_due_in(now));
         for due_in in [service_problem_due_in, state.path_events.due_in(now)] {
             timers.push(due_in.map(|delay| delay.max(RETRY)));
         }
@@ -302,14 +311,15 @@ impl Agent {
 }
 
 /// Passes the due Events about failing connections, and the state of the BGP sessions, to the task that writes to the
-/// Kubernetes API. On a plain host, the Events are discarded.
+/// Kubernetes API. Outside Kubernetes, the Events are discarded.
 fn report_to_kubernetes(
     state: &mut State,
     monitor: &Monitor,
     connection_events: &mut ConnectionEvents,
 ) {
-    let events =
-        connection_events.due_events(monitor, &state.desired, |vip| state.is_off_link(vip));
+    // This also logs the failures, so it runs outside Kubernetes too.
+    let is_outside_network_of = |vip: IpAddr| state.is_off_link(vip);
+    let events = connection_events.due_events(monitor, &state.desired, is_outside_network_of);
     let Some(cluster) = &mut state.cluster else { return };
 
     for event in events {
@@ -319,10 +329,10 @@ fn report_to_kubernetes(
 }
 
 /// Tells the peers of any "strays": connections that this host serves although the hash tables assign them to a peer.
-/// The peers could not otherwise pass on the ICMP errors that belong to them.
-fn report_connections_of_peers(state: &State, monitor: &Monitor) {
-    let serves_connections_of_peers = monitor.verdicts().has_returned_flows;
-    if serves_connections_of_peers && let Some(peers) = &state.drivers.peers {
+/// Otherwise that peer could not pass on the ICMP errors for those connections.
+fn report_stray_connections(state: &State, monitor: &Monitor) {
+    let has_strays = monitor.verdicts().has_returned_flows;
+    if has_strays && let Some(peers) = &state.drivers.peers {
         peers.report_strays();
     }
 }

@@ -80,7 +80,8 @@ async fn track_clients(
 
 /// Rewrites the clients' NAT flows in the eBPF maps, so that their replies leave by the given `paths`. Logs the result.
 async fn update_nat_flows(flow_tables: Arc<Records>, paths: ReturnPaths) {
-    match spawn_blocking(move || flow_tables.lead_back(&paths)).await {
+    let rewrite_next_hops = move || flow_tables.lead_back(&paths);
+    match spawn_blocking(rewrite_next_hops).await {
         // No flow has changed, or the task has not run to its end.
         Ok(Ok(0)) | Err(_) => {}
         Ok(Ok(flows)) => info!(flows, "updated the next hop of NAT replies"),
@@ -100,8 +101,10 @@ fn return_paths(hops: &Hops, links: &Links) -> ReturnPaths {
         };
 
         if let Some(device) = links.values().find(|link| link.index == interface) {
-            // `there` is the destination MAC address of the replies, and `own` their source.
-            let next_hop = Link { interface, there: mac, own: device.mac };
+            // This `Link` is the data plane's record of a next hop, not an interface.
+            let destination_mac = mac;
+            let source_mac = device.mac;
+            let next_hop = Link { interface, there: destination_mac, own: source_mac };
             paths.insert(*client, (next_hop, is_routed));
         }
     }

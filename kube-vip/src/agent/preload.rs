@@ -21,7 +21,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct Preload {
     lock: Option<InstanceLock>,
     /// The instance and its likely hook, until loading starts.
-    pending: Option<(String, Hook)>,
+    not_started: Option<(String, Hook)>,
     programs: Option<PreloadTask>,
 }
 
@@ -34,19 +34,19 @@ impl Preload {
         let lock = wait_for_lock(&run_dir(), instance).await;
 
         let control_plane = manager.control_plane.as_ref();
-        let balances = balances_services(manager)
+        let has_load_balancers = balances_services(manager)
             || control_plane.is_some_and(|plane| plane.balancer.is_some());
 
         // The uplink is not known yet, so expect XDP if any interface would use it.
         let links = links::snapshot().await.unwrap_or_default();
-        let may_use_xdp = links
-            .keys()
-            .any(|name| likely_hook(XdpMode::Auto, balances, [name], &links) == Hook::Xdp);
+        let may_use_xdp = links.keys().any(|name| {
+            likely_hook(XdpMode::Auto, has_load_balancers, [name], &links) == Hook::Xdp
+        });
         let hook = if may_use_xdp { Hook::Xdp } else { Hook::Tc };
 
-        // Programs are loaded only while the lock is held.
-        let pending = lock.is_some().then(|| (instance.to_owned(), hook));
-        Self { lock, pending, programs: None }
+        // Remember what to load later. Nothing is loaded if taking the lock has failed with an error.
+        let not_started = lock.is_some().then(|| (instance.to_owned(), hook));
+        Self { lock, not_started, programs: None }
     }
 
     /// Returns the instance lock, acquiring it if necessary.
@@ -60,8 +60,9 @@ impl Preload {
     /// Starts loading the eBPF programs in the background. If loading has begun with other map sizes than `limits`, it
     /// starts over.
     pub(super) fn start(&mut self, limits: &Limits) {
-        self.programs = match self.pending.take() {
+        self.programs = match self.not_started.take() {
             Some((instance, hook)) => PreloadTask::begin_for(hook, &instance, limits),
+            // Loading has begun already, or is not possible. `resize` starts over if the sizes differ.
             None => self.programs.take().map(|programs| programs.resize(limits)),
         };
     }

@@ -39,9 +39,8 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
     let has_vips_with_own_interface = config.vips.interfaces().next().is_some();
     find_vip_interfaces(config, links);
 
-    // `leave_out` removes each VIP for which the closure gives a reason. It returns the earlier configuration only if
-    // it has removed any.
-    let before_pruning = config.leave_out(|config, vip| {
+    // Remove each VIP for which the closure gives a reason.
+    let old_config_if_changed = config.leave_out(|config, vip| {
         if let Some(error) = vip_error(vip, config, links) {
             return Some(error);
         }
@@ -49,7 +48,7 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
         // Lock the VIP for this instance. That fails if another instance has it.
         locks.take(vip).err().map(|error| error.to_string())
     });
-    let has_removed_vips = before_pruning.is_some();
+    let has_removed_vips = old_config_if_changed.is_some();
 
     let backend_links_may_change = add_backend_links(config, links);
     backend_links_may_change || has_vips_with_own_interface || has_removed_vips
@@ -58,7 +57,8 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
 /// Does the work of [`prune`] for a small change: returns `new_requested` without the addresses that this host cannot
 /// serve. It checks only what differs from `old_requested`, whose result was `old_pruned`.
 ///
-/// Returns `None` if full validation is needed; [`VipLocks::change`] then releases the locks taken here.
+/// Returns `None` if full validation is needed, as it is if a changed address cannot be served. [`VipLocks::change`]
+/// then releases the locks taken here.
 pub(super) fn prune_incrementally(
     old_requested: &Config,
     old_pruned: &Config,
@@ -76,7 +76,7 @@ pub(super) fn prune_incrementally(
 
     // Lock the addresses that are new or changed, and release those that are gone.
     for vip in new_vips.addresses() {
-        if !is_served(&new_pruned, vip) || vip_error(*vip, &new_pruned, links).is_some() {
+        if !has_interface(&new_pruned, vip) || vip_error(*vip, &new_pruned, links).is_some() {
             return None;
         }
         locks.take(*vip).ok()?;
@@ -92,6 +92,7 @@ pub(super) fn prune_incrementally(
 fn changed_vips_if_few(old: &Config, new: &Config) -> Option<Vec<IpAddr>> {
     let differences = old.vips.differences(&new.vips);
     let changed: Vec<IpAddr> = differences.take(MAX_INCREMENTAL_CHANGES + 1).copied().collect();
+    // `has_same_rest` compares everything but VIPs and Services.
     if changed.len() > MAX_INCREMENTAL_CHANGES || !old.has_same_rest(new) {
         return None;
     }
@@ -127,7 +128,8 @@ fn assign_interfaces(
 /// Returns a copy of `old_pruned` with the changes of Services between `old_requested` and `new_requested` applied.
 /// `old_pruned` is `old_requested` without what this host cannot serve.
 ///
-/// Returns `None` if a change touches the control plane, or a Service or address that this pruning had altered.
+/// Returns `None` if a change touches the control plane, or a Service or address that was pruned from `old_requested`.
+/// The `changed_vips` are only checked for that; the caller applies them.
 fn with_changed_services(
     old_requested: &Config,
     old_pruned: &Config,
@@ -146,21 +148,23 @@ fn with_changed_services(
     }
 
     for vip in vips_of_changed_services.iter().chain(changed_vips) {
-        let was_address_pruned = old_requested.vips.contains(vip) && !is_served(old_pruned, vip);
+        let was_address_pruned =
+            old_requested.vips.contains(vip) && !has_interface(old_pruned, vip);
         if was_address_pruned {
             return None;
         }
 
-        // An address that comes or goes without a changed Service is the control plane's.
-        let comes_or_goes = !old_requested.vips.contains(vip) || !new_requested.vips.contains(vip);
-        if comes_or_goes && !vips_of_changed_services.contains(vip) {
+        // An address that is added or removed without a changed Service is the control plane's.
+        let is_missing_on_one_side =
+            !old_requested.vips.contains(vip) || !new_requested.vips.contains(vip);
+        if is_missing_on_one_side && !vips_of_changed_services.contains(vip) {
             return None;
         }
     }
     Some(config)
 }
 
-fn is_served(config: &Config, address: &IpAddr) -> bool {
+fn has_interface(config: &Config, address: &IpAddr) -> bool {
     config.vips.get(address).is_some_and(|vip| config.interface_for(vip).is_some())
 }
 

@@ -27,18 +27,19 @@ pub(super) async fn reply(
         // The liveness probe asks for how long the main loop has been silent.
         Request::Silence => Reply::Now(Answer::Silence(heartbeat.borrow().elapsed())),
         Request::Diagnose => Reply::Later(Box::pin(findings(reader.clone()))),
-        Request::Order(order) => match admin_client {
-            Some(admin_client) => submit_to_quorum(admin_client, order),
-            None => Reply::Now(run_without_quorum(reader, &order).await),
+        Request::Order(command) => match admin_client {
+            Some(admin_client) => submit_to_quorum(admin_client, command),
+            None => Reply::Now(run_without_quorum(reader, &command).await),
         },
     }
 }
 
 /// Answers a status request. A long status is streamed in chunks.
 async fn full_status(reader: &Reader) -> Reply {
-    let snapshot = reader.read(None).await;
-    match status::in_parts(&snapshot) {
-        Some(status) => Reply::Long(Box::new(status)),
+    let no_service_filter = None;
+    let snapshot = reader.read(no_service_filter).await;
+    match status::as_chunks_if_long(&snapshot) {
+        Some(chunks) => Reply::Long(Box::new(chunks)),
         None => Reply::Now(Answer::Status(Box::new(status::of(&snapshot)))),
     }
 }
@@ -58,12 +59,11 @@ async fn findings(reader: Reader) -> Answer {
 
 /// Carries out an admin command on this host alone. VRRP supports `move` and `drain`. A host that announces routes
 /// supports `drain`, which withdraws them.
-///
-/// Success is answered with `Answer::Ordered(Ok(()))`. `reader` is used only to lock the state.
 async fn run_without_quorum(reader: &Reader, command: &AdminCommand) -> Answer {
     let state = &mut *reader.state.lock().await;
     if state.config.election.vrrp().is_some() {
         return match host_requests::run_vrrp_command(state, command) {
+            // The command has succeeded.
             Ok(()) => Answer::Ordered(Ok(())),
             Err(error) => Answer::Refused(error.to_string()),
         };

@@ -35,22 +35,24 @@ impl Drop for RunDir {
 pub(super) struct Rollback {
     driver: Driver,
     /// Keep the data plane: it already serves traffic, or fences addresses left by a previous agent.
-    stays: bool,
+    keeps_on_drop: bool,
 }
 
 impl Rollback {
-    /// Guards `driver`, so that its data plane is removed if the start fails. It stays if it was inherited from a
-    /// previous agent, or if a VIP is still assigned to an interface, for which the kernel must be kept from answering.
+    /// Guards `driver`, so that its data plane is removed if the start fails. It is kept if it was inherited from a
+    /// previous agent. It is also kept if a VIP is still assigned to an interface, because only the data plane stops
+    /// the kernel from answering for that VIP.
     pub(super) fn new(driver: Driver, vips: &Vips, links: &Links) -> Self {
-        let is_inherited = driver.unavailable.is_none() && !driver.started_empty();
+        let has_ebpf = driver.unavailable.is_none();
+        let is_inherited = has_ebpf && !driver.started_empty();
         let mut assigned = links.values().flat_map(|link| &link.addresses);
-        let stays = is_inherited || assigned.any(|net| vips.contains(&net.addr()));
-        Self { driver, stays }
+        let keeps_on_drop = is_inherited || assigned.any(|net| vips.contains(&net.addr()));
+        Self { driver, keeps_on_drop }
     }
 
     /// Disarms the rollback after a successful start.
     pub(super) fn commit(mut self) -> Driver {
-        self.stays = true;
+        self.keeps_on_drop = true;
         std::mem::replace(&mut self.driver, Driver::idle())
     }
 }
@@ -71,7 +73,7 @@ impl DerefMut for Rollback {
 
 impl Drop for Rollback {
     fn drop(&mut self) {
-        if !self.stays {
+        if !self.keeps_on_drop {
             std::mem::replace(&mut self.driver, Driver::idle()).close();
         }
     }

@@ -50,17 +50,18 @@ impl Agent {
         self.phase = Phase::Leaving;
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_eligibility(&state, &state.view);
-        // The tables may outlive this agent, so they must stop excluding backends because of its probe results.
+        // Stop excluding the backends that this host's probes have found failing. The peers will forget those results,
+        // and the load balancing tables, which may outlive this agent, must agree with theirs.
         state.connections.end_exclusions();
         drop(state);
 
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
         loop {
-            let can_hand_over = self.election.summary().can_hand_over;
+            let has_vips_to_hand_over = self.election.summary().can_hand_over;
 
             // Reconcile at least once, to remove and report VIPs that were just released.
             self.reconcile().await;
-            if !can_hand_over {
+            if !has_vips_to_hand_over {
                 break;
             }
 
@@ -122,9 +123,10 @@ impl Agent {
             }
         }
 
-        // Stop the probes, which `into_checks` drops, and release the VIP locks, which `configs` holds. Both come
-        // first, because the last API writes below may take a second.
+        // The last API writes below may take a second, so release everything else first. This stops the probes of
+        // peers.
         let health_checks = self.sources.into_checks();
+        // This closes the HTTP endpoints, releases the VIP locks, and ends the heartbeat.
         drop((self.http, self.configs, self.heartbeat));
 
         let leave_cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
@@ -135,14 +137,16 @@ impl Agent {
 
     /// Hands this host's VIPs over to the peers.
     ///
-    /// If the data plane is to be removed, this keeps forwarding until the new owners have announced the VIPs. If it
-    /// stays, the election is told first that the agent will be back, so that it need not move VIPs whose connections
-    /// would end.
+    /// If the data plane is to be removed, this keeps forwarding until the new owners have announced the VIPs. If the
+    /// data plane stays, the election is first told that the agent will be back. The election may then leave those VIPs
+    /// here whose move would end connections.
     async fn release_vips(&mut self, mode: ShutdownMode) {
+        // `None` means that there is no new owner to wait for.
         let takeover = match mode {
             ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),
             ShutdownMode::Keep => {
                 let state = Arc::clone(&self.state).lock_owned().await;
+                // Tell the election which moves would end connections.
                 self.set_move_costs(&state);
                 self.election.expect_restart(&self.configs.active);
                 None
@@ -155,7 +159,7 @@ impl Agent {
     }
 }
 
-/// Tells the data plane that stays in the kernel that this host has given up its VIPs. Otherwise its fence would block
+/// Marks this host's VIPs as given up in the data plane, which stays in the kernel. Otherwise its fence would block
 /// another load balancer on this host from announcing them, until the fence expires.
 ///
 /// Does nothing if the routes are kept for a graceful restart, or if VIPs never fail over.

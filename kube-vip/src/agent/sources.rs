@@ -78,11 +78,12 @@ impl Sources {
     /// Starts the background tasks that every agent needs to observe its surroundings: interfaces, next hops and probes
     /// of the peers. The channels of the optional ones hold a default value until those are started.
     pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
-        // The inputs of the tasks: the addresses whose next hops are needed, the backends' health checks, the
-        // interfaces to test for ARP flux, and the frontends to check against the firewall.
+        // Create the tasks' inputs. First come the addresses whose next hops are needed.
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = Checks::default();
+        // The interfaces to test for ARP flux.
         let flux_probe = watch::Sender::default();
+        // The frontends to check against the firewall.
         let balanced = watch::Sender::default();
 
         // The inputs of the failure detector: the peers to probe, and the blocked paths that the previous agent has
@@ -107,6 +108,7 @@ impl Sources {
             liveness: liveness.clone(),
         };
         let hops = neighbours::follow_at(destinations.subscribe(), peers).await?;
+        // `notifier` tells the peers when this agent starts and stops.
         let (probes, notifier) =
             probes::start(detector_inputs.clone(), results, links.clone(), hops.clone());
 
@@ -143,24 +145,25 @@ impl Sources {
 
     /// Requests next-hop resolution for peers and backends.
     pub(super) fn resolve(&self, config: &Config, ports: &ServicePorts) {
-        send_if_changed(&self.destinations, plan::wanted(config, ports));
+        let addresses_to_resolve = plan::wanted(config, ports);
+        send_if_changed(&self.destinations, addresses_to_resolve);
     }
 
     /// Starts watching the host's firewall rules. If `affects_plan` is false, the rules are read only once something is
     /// balanced, and merely cause warnings.
     pub(super) async fn watch_firewall(&mut self, affects_plan: bool) {
-        // `firewall_rules` gets the host's raw rules, and `firewall` the results of checking rules against the
-        // frontends.
+        // One task reads the host's rules into `firewall_rules`. A second one checks rules against the frontends, and
+        // reports to `firewall`.
         let frontends = self.balanced.subscribe();
         if affects_plan {
             self.firewall_rules = firewall::follow_rules().await;
 
-            // Check the rules as the last plan has seen them.
+            // The plan adapts to the rules, so check its copy of them, which says how it has adapted.
             self.firewall = firewall::follow_planned(frontends, self.planned_rules.subscribe());
         } else {
             self.firewall_rules = firewall::follow_rules_once_needed(frontends.clone());
 
-            // Check the raw rules.
+            // The plan ignores the rules, so check them as they were read.
             self.firewall = firewall::follow_planned(frontends, self.firewall_rules.clone());
         }
     }
@@ -191,34 +194,39 @@ impl Sources {
             targets.port = port;
         }
 
-        // Paths that may carry TCP are tested for stateful firewalls, unless WireGuard is in use. Such TCP may belong
-        // to future Services, to configured load balancers or to existing Services.
+        // Paths that may carry TCP are tested for stateful firewalls, unless WireGuard is in use.
         let has_services_and_paths = !config.services.is_empty() && !targets.paths.is_empty();
         let has_tcp_balancers = plan::may_forward_tcp(config);
-        let may_forward_tcp = self.expects_services || has_tcp_balancers || has_services_and_paths;
-        send_if_changed(&self.detector.tests_tcp, may_forward_tcp && config.wireguard.is_none());
+        let paths_may_carry_tcp =
+            self.expects_services || has_tcp_balancers || has_services_and_paths;
+        send_if_changed(
+            &self.detector.tests_tcp,
+            paths_may_carry_tcp && config.wireguard.is_none(),
+        );
         send_if_changed(&self.targets, targets);
     }
 
-    /// Lets the failure detector tell the peers that are shutting down that this host has stopped forwarding to them.
-    /// `view` must have been applied.
+    /// Sends a confirmation to each peer that has announced its shutdown: this host no longer forwards to it. `view`
+    /// must have been applied.
     pub(super) fn confirm_departures(&self, view: &View) {
-        let left = view.probes.iter().filter(|(_, probe)| **probe == Probe::Left);
-        send_if_changed(&self.detector.departed, left.map(|(address, _)| *address).collect());
+        let departed_peers = view.probes.iter().filter(|(_, probe)| **probe == Probe::Left);
+        send_if_changed(
+            &self.detector.departed,
+            departed_peers.map(|(address, _)| *address).collect(),
+        );
     }
 
-    /// Probes hosts at once that are back from a silence.
-    pub(super) fn probe_returned(&self, returned: probes::Returned) {
+    /// Asks the failure detector to probe these hosts at once. They have just come back after an outage.
+    pub(super) fn request_immediate_probes(&self, returned: probes::Returned) {
         send_if_changed(&self.detector.returned, returned);
     }
 
     /// Starts probing the peers, and waits at most [`FIRST_PROBE_TIMEOUT`] for the results.
     ///
-    /// The plan forwards to a peer that has no result yet. If that peer runs no eBPF programs, its kernel would reset
-    /// the forwarded connections.
+    /// The wait is needed because the plan forwards to a peer that has no result yet. If that peer runs no eBPF
+    /// programs, its kernel would reset the forwarded connections.
     pub(super) async fn start_probes(&mut self, view: &View) {
-        // It is not yet known which ports the previous agent's data plane serves, so do not tell the peers that it
-        // serves none.
+        // Probes also tell the peers which frontends this host serves. That is not known yet, which `None` stands for.
         let targets = Targets { served: None, ..plan::targets(view, &plan::DataPlane::default()) };
         let count = targets.peers.len();
         self.set_probe_targets(&view.config, targets);
@@ -261,7 +269,7 @@ impl Sources {
     /// Returns the channels through which the Lease election talks to the other agents on `port` and observes the
     /// network. With them, VIPs keep an owner while the API server is down.
     ///
-    /// `contested_vips` is sent the VIPs of this host for which another agent has answered too.
+    /// If another agent answers for VIPs that this host owns, they are sent to `contested_vips`.
     pub(super) fn open_group_channels(
         &mut self,
         port: u16,
@@ -271,8 +279,8 @@ impl Sources {
         let dead_links = watch::Sender::default();
         self.dead_links = dead_links.subscribe();
 
-        // This bundle of channels shares the failure detector's socket: `datagrams` has whatever arrives there apart
-        // from the detector's own messages.
+        // The election shares the failure detector's socket, and gets all datagrams but the detector's own. `notifier`
+        // is a handle to that socket.
         Connections {
             dead_links,
             messages: self.detector.messages.clone(),
@@ -291,8 +299,8 @@ impl Sources {
         let planned = firewall::Planned {
             firewall: view.firewall().cloned().unwrap_or_default(),
             policy: DeliveryPolicy::of(view),
-            // A route that bans clients is worth a warning only beside a service proxy, where it would have taken
-            // effect.
+            // A route may shut out a network of clients. Warn of that only if a service proxy runs here, because the
+            // route would have taken effect with that proxy.
             route_ban: self.unrouted.borrow().banned.filter(|_| view.has_service_proxy),
         };
         send_if_changed(&self.planned_rules, planned);
@@ -327,7 +335,8 @@ impl Sources {
 
     /// Updates the backend health checks from the configuration.
     pub(super) fn update_checks(&mut self, config: &Config) {
-        self.checks.set(&plan::checks(config), &Verdicts::new());
+        let no_saved_results = Verdicts::new();
+        self.checks.set(&plan::checks(config), &no_saved_results);
     }
 
     /// Stops all observers but the health checks.

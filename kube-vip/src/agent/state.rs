@@ -185,6 +185,7 @@ impl State {
             // `kube-vip drain` has not withdrawn the routes.
             is_drained: false,
             plan_requested: Arc::default(),
+            // Commands wait on these two for the next reload and the next plan.
             reloaded: watch::Sender::default(),
             planned: watch::Sender::default(),
             // No previous agent is finishing its connections after an upgrade.
@@ -200,8 +201,10 @@ impl State {
             config: &self.config,
             view: &self.view,
             desired: &self.desired,
+            // The newest results of the probes of backends.
             verdicts: self.connections.for_report().verdicts(),
             fence: self.drivers.dataplane.fence(),
+            // The features report on all Services.
             selection: None,
         }
     }
@@ -237,7 +240,8 @@ impl State {
         self.desired.announcements.routing.as_ref().is_some_and(Routing::has_routes)
     }
 
-    /// Whether a VIP is announced on a network on which this host has no address.
+    /// Whether a VIP is announced by ARP or NDP on a network on which this host has no address. Always false if this
+    /// host announces routes instead.
     pub(super) fn is_off_link(&self, vip: IpAddr) -> bool {
         let mut networks = self.view.links.values().flat_map(|link| &link.addresses);
         !self.has_routes() && !networks.any(|network| is_network(network) && network.contains(&vip))
@@ -245,12 +249,14 @@ impl State {
 
     /// Whether routes await the first health check of the local API server. Success raises no event, so the caller
     /// must poll.
-    pub(super) fn awaits_server(&self) -> bool {
+    pub(super) fn awaits_api_server_health(&self) -> bool {
+        // `is_server_up` returns `None` until the check has a result.
         self.view.config.routing.is_some() && plan::is_server_up(&self.view).is_none()
     }
 
     /// Whether the kernel enforces lease expiry even without the agent.
     pub(super) fn is_fenced(&self) -> bool {
-        self.drivers.dataplane.strength(&self.config.interface).keeps_deadlines()
+        let fence_mechanism = self.drivers.dataplane.strength(&self.config.interface);
+        fence_mechanism.keeps_deadlines()
     }
 }

@@ -34,7 +34,8 @@ impl Takeover {
     ///
     /// Returns `None` if there is nothing to wait for, because no connection could survive the move.
     pub(super) fn watch(state: &State) -> Option<Self> {
-        if !state.has_programs() || !state.config.election.fails_over() {
+        let has_ebpf = state.has_programs();
+        if !has_ebpf || !state.config.election.fails_over() {
             return None;
         }
 
@@ -43,6 +44,7 @@ impl Takeover {
             return None;
         }
 
+        // This socket receives only ARP and neighbour discovery.
         let socket = PacketSocket::open_for_claims()
             .inspect_err(|error| warn!("failed to listen for the next owner: {error}"))
             .ok()?;
@@ -120,6 +122,8 @@ fn vips_to_wait_for(state: &State) -> BTreeSet<IpAddr> {
     vips
 }
 
+/// Whether a peer's answer to a probe shows a running agent. The reply's `age` is the time since that agent last ran,
+/// in seconds.
 fn has_live_agent(probe: &Probe) -> bool {
     matches!(probe, Probe::Answered(reply) if reply.age < AGENT_TIMEOUT_SECONDS)
 }
@@ -127,10 +131,12 @@ fn has_live_agent(probe: &Probe) -> bool {
 /// Whether the election has given the routed VIP `address` to another host. Such a VIP is not announced on the link, so
 /// only the election tells of its new owner.
 fn has_route_moved(config: &Config, roles: &VipRoles, address: &IpAddr) -> bool {
+    // Skip the VIPs that are announced on a link. For one that is no longer configured, the roles decide.
     if config.vips.get(address).is_some_and(|vip| !vip.is_routed()) {
         return false;
     }
 
     let Some(VipRole::Follower { owner: Some(owner) }) = roles.get(address) else { return false };
+    // A follower may itself be named as the owner, while it waits for its grant.
     owner.as_str() != config.local_peer.id
 }

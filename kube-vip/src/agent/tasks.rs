@@ -49,13 +49,14 @@ impl Tasks {
 
 impl Agent {
     /// Spawns the background tasks that read the eBPF programs' events, keep the next hops of NAT replies current,
-    /// replicate session affinity, and free the memory of the start. Each announcement of a VIP by another host is sent
-    /// to `claims`.
+    /// replicate session affinity, and free the memory that only startup needed. Each announcement of a VIP by another
+    /// host is sent to `claims`.
     pub(super) async fn spawn_tasks(&self, claims: mpsc::Sender<Claim>) -> Tasks {
         let mut state = self.state.lock().await;
 
         // The event listener reports the clients whose packets arrive from a new MAC address.
         let (moved, moved_clients) = mpsc::channel(EVENT_QUEUE_LEN);
+        // It also wakes the connection monitor when a backend has refused a connection.
         let refused = state.connections.refusal_signal();
         let mut tasks = Tasks { set: JoinSet::new(), claims, moved, refused };
 
@@ -83,12 +84,12 @@ impl Agent {
         let reader = self.snapshot.reader(&self.state);
         let heartbeat = self.heartbeat.subscribe();
 
-        // Under a Raft quorum, admin commands ("orders") go to it through this client.
+        // This client submits admin commands to the Raft quorum, if there is one.
         let admin_client = self.election.member().map(|member| member.orders());
 
         async move {
             tokio::join!(
-                socket.serve_with_doctor(
+                socket.serve_with_handlers(
                     // Ordinary requests, such as the status.
                     |request| requests::reply(&reader, &heartbeat, admin_client.as_ref(), request),
                     // `kube-vip doctor NAME`.

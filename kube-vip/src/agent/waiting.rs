@@ -15,7 +15,8 @@ const REASON: &str =
 /// An ordinary start is over by then, and opens its HTTP ports only once.
 const HTTP_DELAY: Duration = Duration::from_secs(2);
 
-/// Serves until it is cancelled.
+/// Answers the control socket and the HTTP health endpoints while startup waits for the API server. Runs until it is
+/// cancelled.
 pub(super) async fn serve(socket: Option<&AgentSocket>, manager: &Manager) {
     let serve_socket = OptionFuture::from(socket.map(|socket| socket.serve(reply)));
     tokio::join!(serve_socket, serve_http(manager));

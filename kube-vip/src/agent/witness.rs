@@ -39,7 +39,7 @@ pub(super) async fn run(
     let _lock = InstanceLock::acquire(&run_dir(), &config.instance)?;
     let socket = AgentSocket::bind(&run_dir(), &config.instance).await?;
     // Without a handler, asking for a state dump would end the process.
-    let _dump = signal(SignalKind::user_defined1())?;
+    let _dump_signal_handler = signal(SignalKind::user_defined1())?;
     for warning in config.warnings() {
         warn!("{warning}");
     }
@@ -56,7 +56,7 @@ pub(super) async fn run(
     let current_status =
         watch::Sender::new(status::of_witness(&config, &config_status, &member, no_bind_errors));
 
-    // Admin commands ("orders") go to the quorum through this client.
+    // This client submits admin commands to the quorum.
     let admin_client = member.orders();
     let serve = serve_socket(&socket, &current_status, &heartbeat, &admin_client);
     tokio::pin!(serve);
@@ -71,7 +71,7 @@ pub(super) async fn run(
             _ = signals.end() => break,
             () = &mut serve => break,
             _ = tick.tick() => member.tick(&config, &ports).await,
-            // The Raft node has a new status. It ignores the argument.
+            // The Raft node has a new status. The argument is needed only by other kinds of election.
             () = member.changed(LoopIteration::since(Instant::now())) => {}
             Some(change) = changes.recv() => {
                 let result = reload(change, &mut config, &mut member);
@@ -96,18 +96,22 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Serves a witness's control socket from its current `status`. Commands about load balancing are refused.
+/// Serves the control socket of a witness, a host that only votes in the quorum, from its current `status`. Commands
+/// about load balancing are refused.
 async fn serve_socket(
     socket: &AgentSocket,
     status: &watch::Sender<Status>,
     heartbeat: &watch::Sender<Instant>,
     admin_client: &watch::Receiver<Option<AdminClient>>,
 ) {
-    // The handlers are for ordinary requests, `doctor NAME`, conditions, and commands for this host.
-    let server = socket.serve_with_doctor(
+    let server = socket.serve_with_handlers(
+        // Ordinary requests, such as the status.
         |request| ready(reply(request, &status.borrow(), *heartbeat.borrow(), admin_client)),
+        // `kube-vip doctor NAME`.
         |_| ready(StepsResponse::Refused("this agent balances nothing".to_owned())),
+        // Requests for the agent's conditions.
         |_| ready(ConditionsResponse::Conditions(conditions(&status.borrow()))),
+        // Commands for this host.
         |_, responder| responder.refuse("this agent is a witness"),
     );
     server.await;
@@ -171,12 +175,13 @@ fn answer_query(query: HttpQuery, status: &Status) {
 }
 
 /// Applies a changed configuration file to the witness, or fails if the change is not allowed at run time. The map size
-/// limits keep their old values.
+/// limits keep their old values, as they do in any agent until it restarts.
 fn reload(
     change: Result<Change, ConfigError>,
     config: &mut Config,
     member: &mut Member,
 ) -> anyhow::Result<()> {
+    // The only other kind of change is that of Service endpoints, which a witness does not have.
     if let Change::All(new, _) = change? {
         let new = Config { limits: config.limits.clone(), ..*new };
         check_change(&new, config)?;

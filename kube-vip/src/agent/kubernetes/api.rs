@@ -20,8 +20,10 @@ pub(crate) fn access(manager: &Manager) -> Access {
         kubeconfig: Some(manager.kubernetes.config.clone()),
         address: manager.kubernetes.address.clone(),
         control_plane: plane.is_some(),
+        // `cp_detect`: reach the local API server by loopback.
         detect: manager.kubernetes.detect,
         port: plane.map_or(DEFAULT_API_PORT, |plane| plane.port),
+        // The control plane's VIPs, given as addresses and as DNS names.
         vips: plane.map(|plane| plane.vips.clone()).unwrap_or_default(),
         names: plane.map(|plane| plane.names.clone()).unwrap_or_default(),
     })
@@ -130,21 +132,24 @@ fn group_outage(group: &AgentGroup) -> OutageStatus {
 fn failover_delays(group: &AgentGroup) -> Vec<FailoverDelay> {
     let mut delays = Vec::new();
     for lease in group.delayed_leases() {
+        // The cost of moving a Lease names the Service, or the control plane, whose connections would end.
+        let protected_service = lease.cost.map(|cost| cost.to_string());
         delays.push(FailoverDelay {
             lease: lease.name.to_string(),
             seconds: lease.delay.as_secs(),
-            protects: lease.cost.map(|cost| cost.to_string()),
+            protects: protected_service,
         });
     }
     delays
 }
 
-/// Describes the API watches that are failing, because of which this agent's view of the cluster may be outdated.
-/// Returns `None` if all work. The text is only reported: no decision depends on it.
+/// Describes the failing API watches. They may leave this agent with an outdated view of the cluster. Returns `None` if
+/// all work. The text is only reported: no decision depends on it.
 pub(crate) fn staleness(server: &Access) -> Option<String> {
     let mut failing_watches = server.freshness().resources();
     failing_watches.retain(|_, staleness| staleness.is_some());
 
+    // Failures are ordered by their duration.
     let longest_failure = failing_watches.values().flatten().max()?;
     let error = &longest_failure.error;
     let resources = Vec::from_iter(failing_watches.keys().cloned()).join(", ");

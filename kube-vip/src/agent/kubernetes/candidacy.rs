@@ -18,8 +18,9 @@ pub(super) async fn candidacy(
 ) -> anyhow::Result<Option<Candidacy>> {
     let Some(store) = election_store(manager, server).await? else { return Ok(None) };
 
+    // Agents need the same hash seed to compute the same tables, so it comes from the name of an election that they
+    // share. For all agents that serve Services, that is the Services' Lease.
     let seed = match (&store, &manager.services) {
-        // All agents that serve Services must share a hash seed, so that their tables match.
         (ElectionStore::Lease { .. }, Some(services)) => lease_name(&services.lease)?.to_string(),
         (ElectionStore::Lease { settings, .. }, None) => settings.lease.to_string(),
         (ElectionStore::Etcd { settings, .. }, _) => settings.election.clone(),
@@ -81,8 +82,8 @@ async fn election_store(
 /// fails every request.
 pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Result<Client> {
     // Load the kubeconfig or the service account. This sends no API request.
-    let loaded_config = server.look().await;
-    let config = match loaded_config {
+    let kubeconfig_result = server.look().await;
+    let config = match kubeconfig_result {
         Ok(config) => config,
         // There is neither a kubeconfig nor a service account. kubeadm may write the kubeconfig later, and the election
         // looks for it again.
@@ -137,9 +138,11 @@ pub(super) fn settings(
         timing: timing.checked()?,
         // Whether the kernel enforces the deadline. This is set once the data plane is known.
         fenced: false,
-        // This is a single Lease: it has no shared watch (`many`), shard count (`number`) or owning Service.
+        // No watch is shared with other Leases.
         many: None,
+        // The Lease is not one of several shards.
         number: None,
+        // It belongs to no single Service.
         service: None,
     })
 }

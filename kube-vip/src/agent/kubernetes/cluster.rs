@@ -49,8 +49,8 @@ pub(crate) struct Cluster {
 /// Connects the agent to its Kubernetes cluster, and returns what it needs to start.
 ///
 /// This prepares the Lease election, starts the API watches from which the configuration is derived, and starts the
-/// tasks that write to the API: the address allocator and the status reporter. `manager` and `options` are the agent's
-/// settings, and `server` gives access to the API server.
+/// tasks that write to the API: the address allocator and the status reporter. `manager` has the settings of `kube-vip
+/// manager`, `options` has further ones, and `server` gives access to the API server.
 ///
 /// # Errors
 /// The API client configuration is invalid, or the settings do not fit this host.
@@ -60,6 +60,7 @@ pub(crate) async fn join(
     server: Access,
 ) -> anyhow::Result<Setup> {
     api_server::use_credentials(&server);
+    // These are the parameters with which this node campaigns for a Lease or in etcd, if it does.
     let mut candidacy = candidacy(&manager, &server).await?;
     warn_of_unused_health_check(&manager);
 
@@ -94,6 +95,7 @@ pub(crate) async fn join(
     let allocator_inputs = pools::Inputs {
         nodes: confirmed_nodes,
         services: confirmed_services.clone(),
+        // The addresses of nodes and control planes, which no Service may get.
         reserved: watches.reserved,
         watches: pool_watches,
     };
@@ -136,7 +138,8 @@ fn annotate_main_lease(
     manager: &Manager,
     config: &Config,
 ) -> Option<String> {
-    let ElectionStore::Lease { settings, .. } = &mut candidacy.by else { return None };
+    let store = &mut candidacy.by;
+    let ElectionStore::Lease { settings, .. } = store else { return None };
 
     settings.annotations.extend(control_plane_annotation(manager, config));
     Some(settings.lease.to_string())
@@ -185,7 +188,8 @@ fn add_service_elections(
 fn control_plane_annotation(manager: &Manager, config: &Config) -> Option<(String, String)> {
     let mut vips = manager.control_plane.as_ref()?.vips.clone();
     for (address, vip) in config.vips.iter() {
-        if vip.named {
+        let is_from_dns_name = vip.named;
+        if is_from_dns_name {
             vips.push(*address);
         }
     }
@@ -229,7 +233,7 @@ impl Cluster {
     /// Starts exchanging messages with the other agents, so that VIPs keep an owner while the API server is down.
     /// Returns `None` with `vip_strictlease`, under which a host owns a VIP only while it renews the Lease.
     ///
-    /// `contested_vips` is sent the VIPs of this host for which another agent has answered too.
+    /// If another agent answers for VIPs that this host owns, they are sent to `contested_vips`.
     pub(in crate::agent) fn start_group(
         &mut self,
         config: &Config,

@@ -47,18 +47,19 @@ pub(super) async fn start_allocator(
         node: manager.node.clone(),
         config_map,
         nodes: nodes.clone(),
+        // The addresses of nodes and control planes, which no Service may get.
         reserved: Box::new(move || reserved.addresses(&nodes).into_iter().collect()),
         serves: Box::new(move |name| class.serves(name)),
         clock: || Duration::from_nanos(boot_time()),
     };
 
-    // Other load balancers may run in the cluster. The scope selects the Services to allocate for. It also overrides
-    // the Lease name of `election`, in case another balancer's allocator needs that Lease.
+    // Another load balancer's allocator may need the Lease of `election`. This watch names the one to use instead.
     let lease = watch_lease_name(
         server.installation().clone(),
         watched_services.clone(),
         watches.taken_leases,
     );
+    // Spawn the allocator's task, for the Services in this scope.
     let scope =
         Scope { services: watched_services, namespace: service_settings.namespace.clone(), lease };
     Ok(Some(Allocator::within(client, settings, watches.policy, Some(scope))))
@@ -77,8 +78,8 @@ fn election_settings(
     // The node's name alone is not unique, because a node may run two instances of kube-vip.
     election.name = format!("{}_{}", manager.node, manager.instance);
 
-    // A leader normally steps down early, at the renew deadline; `fenced` lets it use its whole term. The allocator
-    // needs no kernel fence for that, because it sends no write that could arrive after the term.
+    // `fenced` promises that the leader does nothing after its term, and so lets it use the whole term instead of
+    // stepping down early. The allocator keeps that promise itself: it sends no write that could arrive too late.
     election.fenced = true;
     Ok(election)
 }
@@ -98,8 +99,8 @@ fn watch_lease_name(
         // Marking the channel as changed makes the loop run once right away.
         leases_of_other_balancers.mark_changed();
         while leases_of_other_balancers.changed().await.is_ok() {
-            // The cloud provider's Lease is the default. A named installation has its own, and so has one that runs
-            // beside another load balancer whose allocator needs the default.
+            // The cloud provider's Lease is the default. An installation uses a Lease of its own if it has a name, or
+            // if another load balancer's allocator needs the default one.
             let needs_own_lease =
                 installation.name().is_some() || leases_of_other_balancers.borrow().allocator;
             let lease = if needs_own_lease {

@@ -32,6 +32,7 @@ async fn wait_for_client(server: &Access) -> Client {
     }
 }
 
+/// Loads the kubeconfig or the service account, and creates an API client from it.
 async fn connect(server: &Access) -> anyhow::Result<Client> {
     let config = server.look().await?;
     Ok(server.client(config)?)

@@ -17,8 +17,8 @@ use crate::settings::Manager;
 /// A certificate in DER encoding.
 type Certificate = Vec<u8>;
 
-/// Returns `server` set up to save the objects that it watches in the run directory, and to restore them after a
-/// restart. If that directory would not outlive the container, returns `server` unchanged.
+/// Returns the API handle `server`, set up to save the objects that it watches in the run directory, and to restore
+/// them after a restart. If that directory would not outlive the container, returns `server` unchanged.
 pub(in crate::agent) async fn enable(server: Access, manager: &Manager) -> Access {
     let dir = run_dir();
     if run_dir::lacks_volume() {
@@ -31,7 +31,9 @@ pub(in crate::agent) async fn enable(server: Access, manager: &Manager) -> Acces
     }
 
     let instance = instance::file_name(&manager.instance);
-    server.with_storage(Files { dir, instance, scope: scope_digest(manager).await })
+    // The files are labelled with a hash of the cluster and the settings, and are restored only if it matches.
+    let scope = scope_digest(manager).await;
+    server.with_storage(Files { dir, instance, scope })
 }
 
 /// At shutdown, saves the last changes of the cached cluster state if the data plane stays for the next agent.

@@ -42,7 +42,7 @@ impl PeersAhead {
     ///
     /// Each peer reports a digest of the endpoints on its node, and this host computes one too. `mismatches` has the
     /// peers for which the two differ. Such a peer is ahead once the same mismatch has lasted for `lag`, until the
-    /// digests match. It then stays in the set for [`HOLD_TIME`].
+    /// digests match. It then stays in the set for [`HOLD_TIME`]. The set has room for only [`DEPTH`] peers.
     pub(super) fn update(
         &mut self,
         mismatches: BTreeMap<String, Mismatch>,
@@ -51,9 +51,10 @@ impl PeersAhead {
     ) -> bool {
         let before = self.peers();
 
-        // The keys of `ahead_until` are the whole set. `still_ahead` and `unreported` (peers whose reports of UDP
-        // sessions this host has missed) last only as long as the mismatch.
+        // Remove the peers whose hold time is over from the set.
         self.ahead_until.retain(|_, deadline| now < *deadline);
+
+        // These two flags of a peer end with its mismatch.
         self.still_ahead.retain(|peer| mismatches.contains_key(peer));
         self.unreported.retain(|peer| mismatches.contains_key(peer));
 
@@ -64,7 +65,7 @@ impl PeersAhead {
                 _ => now,
             };
 
-            if now >= since + lag && self.fits_in_fallback_list(&peer) {
+            if now >= since + lag && self.has_room_for(&peer) {
                 self.still_ahead.insert(peer.clone());
             }
             if self.still_ahead.contains(&peer) {
@@ -75,14 +76,15 @@ impl PeersAhead {
         self.peers() != before
     }
 
-    /// Whether `peer` may count as ahead. Such peers are added to each hash slot's list of fallback hosts, which has
-    /// only [`DEPTH`] entries.
-    fn fits_in_fallback_list(&self, peer: &str) -> bool {
+    /// Whether `peer` fits into the set of peers that know of Pods which this host has missed. Unknown connections are
+    /// looked for on those peers, through a list in each hash slot that has only [`DEPTH`] entries.
+    fn has_room_for(&self, peer: &str) -> bool {
         self.ahead_until.len() < DEPTH || self.ahead_until.contains_key(peer)
     }
 
-    /// Notes that this host may lack the reports of all peers with a mismatch, because it has just been cut off.
-    /// Returns whether [`Self::peers`] has changed.
+    /// Notes that this host has just been cut off, and may have missed the peers' reports of their UDP sessions. That
+    /// is recorded for each peer whose endpoints differ from those that this host knows. Returns whether the result of
+    /// [`Self::peers`] has changed.
     pub(super) fn mark_unreported(&mut self) -> bool {
         let before = self.peers();
         self.unreported.extend(self.mismatches.keys().cloned());
@@ -94,6 +96,7 @@ impl PeersAhead {
     pub(super) fn peers(&self) -> BTreeMap<String, Lead> {
         let mut peers = BTreeMap::new();
         for peer in self.ahead_until.keys() {
+            // Missed reports count only until this host has caught up with the peer's endpoints.
             let lacks_reports = self.still_ahead.contains(peer) && self.unreported.contains(peer);
             let lead = if lacks_reports { Lead::Unreported } else { Lead::Reported };
             peers.insert(peer.clone(), lead);

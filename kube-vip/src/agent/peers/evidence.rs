@@ -41,8 +41,8 @@ pub(super) struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    /// Collects the observations of `peer`, and decides whether it is down. That is normally a short-lived verdict from
-    /// ping, which lasts until the slower probes and the neighbour table have had time to notice the failure.
+    /// Collects the observations of `peer`, and decides whether it is down. A peer is normally down only for a short
+    /// time after it has stopped answering ping. The slower probes and the neighbour table then take over.
     ///
     /// A peer that `was_down` stays down while both its agent and the API server are unreachable, even if its kernel
     /// answers again. It may have rebooted and lost its Pods, and nothing could report that.
@@ -53,8 +53,7 @@ impl<'a> Evidence<'a> {
         now: Instant,
     ) -> Self {
         let mut evidence = Self { peer, is_down: false, observations };
-        let are_agent_and_api_absent = observations.is_absent_in_api_outage;
-        let stays_down = was_down && are_agent_and_api_absent(&peer.id);
+        let stays_down = was_down && (observations.is_absent_in_api_outage)(&peer.id);
         evidence.is_down = stays_down || evidence.has_just_failed(now);
         evidence
     }
@@ -63,10 +62,10 @@ impl<'a> Evidence<'a> {
     fn has_just_failed(&self, now: Instant) -> bool {
         let Some(since) = self.stopped_answering_ping_at() else { return false };
 
-        // Ping is only trusted until the data plane probes and the neighbour table, which are slower, have had time to
-        // notice a real failure. After that, the host may merely have begun to filter ping.
-        let trusts_ping_for = RESET_AFTER * self.observations.probe_interval_factor;
-        let is_recent = now < since + trusts_ping_for;
+        // A ping failure counts only until the peer's connections would be reset. By then, the slower probes and the
+        // neighbour table have noticed any real failure. Otherwise the peer has merely begun to filter ping.
+        let failure_counts_for = RESET_AFTER * self.observations.probe_interval_factor;
+        let is_recent = now < since + failure_counts_for;
         is_recent && !self.has_answered_since(since)
     }
 
@@ -91,7 +90,7 @@ impl<'a> Evidence<'a> {
     /// The programs answer the probes, but a firewall could drop those too. So the agent's own messages, which are
     /// broadcast past any firewall, must have stopped as well.
     pub(super) fn is_up_without_kube_vip(&self) -> bool {
-        ignores_probes(self.observations.probes, self.peer)
+        have_all_probes_timed_out(self.observations.probes, self.peer)
             && answers_ping(self.observations.pings, self.peer)
             && (self.observations.lacks_agent)(&self.peer.id)
     }
@@ -111,14 +110,14 @@ impl<'a> Evidence<'a> {
         })
     }
 
-    /// The next hops and probe results that the previous plan had for all addresses of the peer. The plan goes on using
-    /// them while the peer is silent.
-    pub(super) fn last_known_paths(&self) -> SilentHost {
-        let on_other_links =
+    /// Describes the peer for the plan as a silent host. The result keeps the previous plan's next hops and probe
+    /// results for all of the peer's addresses, so that the plan can go on using them.
+    pub(super) fn to_silent_host(&self) -> SilentHost {
+        let additional_addresses =
             self.observations.config.link_addresses.get(&self.peer.id).into_iter().flatten();
         SilentHost::new(
             self.observations.previous_view,
-            self.peer.addresses.iter().chain(on_other_links),
+            self.peer.addresses.iter().chain(additional_addresses),
         )
     }
 
@@ -153,7 +152,8 @@ fn has_next_hop(hops: &Hops, peer: &Peer) -> bool {
     hops.any(|hop| matches!(hop, Hop::Neighbour { .. } | Hop::Routed { mac: Some(_), .. }))
 }
 
-pub(super) fn ignores_probes(probes: &Probes, peer: &Peer) -> bool {
+/// Whether `peer` is probed at some address, and answers at none.
+pub(super) fn have_all_probes_timed_out(probes: &Probes, peer: &Peer) -> bool {
     let mut results = peer.addresses.iter().filter_map(|address| probes.get(address)).peekable();
     results.peek().is_some() && results.all(|probe| *probe == Probe::Silent)
 }

@@ -18,18 +18,17 @@ pub(in crate::agent) fn update_heartbeat_targets(view: &View, sources: &Sources)
     // A large cluster gets a slower pace, which means less frequent checks.
     sources.set_pace(Pace::of(view));
 
-    // An owner names the nodes that it has found dead in its report of the unhealthy backends.
-    let reported_dead = parse_hints(sources.owner_readiness.borrow().reported());
+    // The VIPs' owner sends a list of unhealthy backends. That list also names the nodes that it has found dead.
+    let reported_dead = parse_dead_nodes(sources.owner_readiness.borrow().reported());
     let receives_client_traffic = plan::is_entry(view);
     sources.set_heartbeat_targets(targets(view), receives_client_traffic, &reported_dead);
 }
 
 /// One address of each node that this host may forward connections to.
 fn targets(view: &View) -> BTreeSet<IpAddr> {
-    // With eBPF, every host has load balancing tables, which must agree with the owner's. With nftables, only an
-    // "entry" host forwards anything, which is one that clients send to. `view.forwards` is set only with the nftables
-    // data plane.
-    let uses_nftables = view.forwards.is_some();
+    // With eBPF, any host may forward. With nftables, only a host that clients send to does.
+    let nftables_forwarding = &view.forwards;
+    let uses_nftables = nftables_forwarding.is_some();
     let may_forward = !uses_nftables || plan::is_entry(view);
     if !may_forward {
         return BTreeSet::new();
@@ -41,12 +40,17 @@ fn targets(view: &View) -> BTreeSet<IpAddr> {
         .collect()
 }
 
-/// Asks the peers to probe the nodes that are `down` now. In a large cluster, only owners probe all nodes often.
-pub(super) fn hints(down: &BTreeSet<IpAddr>) -> impl Iterator<Item = String> {
+/// Formats the nodes that are `down` as entries for the owner's list of unhealthy backends. Peers that receive the list
+/// then probe those nodes often, which in a large cluster only owners do.
+pub(super) fn dead_node_entries(down: &BTreeSet<IpAddr>) -> impl Iterator<Item = String> {
     down.iter().take(MAX_HINTS).map(|address| format!("{HINT_PREFIX}{address}"))
 }
 
-/// The addresses in an owner's [`hints`].
-fn parse_hints(excluded: &BTreeSet<String>) -> BTreeSet<IpAddr> {
-    excluded.iter().filter_map(|entry| entry.strip_prefix(HINT_PREFIX)?.parse().ok()).collect()
+/// Extracts the addresses of dead nodes from an owner's list of unhealthy backends. They are the entries that begin
+/// with [`HINT_PREFIX`].
+fn parse_dead_nodes(unhealthy_backends: &BTreeSet<String>) -> BTreeSet<IpAddr> {
+    unhealthy_backends
+        .iter()
+        .filter_map(|entry| entry.strip_prefix(HINT_PREFIX)?.parse().ok())
+        .collect()
 }

@@ -8,7 +8,7 @@ use kube_vip_base::cadence::RESET_AFTER;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::evidence::{Evidence, Observations, ignores_probes};
+use super::evidence::{Evidence, Observations, have_all_probes_timed_out};
 use super::liveness::Liveness;
 use super::outage::Outage;
 use crate::config::{Config, Peer};
@@ -47,7 +47,7 @@ impl Hosts {
             self.inherited = None;
         }
 
-        // `states` tracks whole outages. `down` is only the early verdict from ping.
+        // `states` gets every peer that is not live. `down` gets the addresses of those that have just failed ping.
         let mut states = BTreeMap::new();
         let mut down = BTreeSet::new();
         for peer in &observations.config.remote_peers {
@@ -64,8 +64,8 @@ impl Hosts {
             }
         }
 
-        // If all peers were silent and one is back, this host was probably the one cut off. The timeouts after which it
-        // gives up the other peers then start again.
+        // If all peers were silent and one is back, this host was probably the one cut off. The other peers then get
+        // more time to answer.
         self.restart_timers_after_isolation(&mut states, observations.config, now);
 
         let has_changed = states != self.states || down != self.down;
@@ -170,11 +170,11 @@ impl Hosts {
         view.set_silent_hosts(hosts);
     }
 
-    /// Marks the probes of the peers whose hosts run on without kube-vip ([`Liveness::Left`]) as [`Probe::Left`], as if
-    /// their agents had announced a shutdown.
+    /// Marks the probes as [`Probe::Left`] for each peer that is up but no longer runs kube-vip, as if its agent had
+    /// announced a shutdown.
     ///
-    /// The eBPF programs then pass them no TCP segments of unknown connections, which their service proxy would answer
-    /// with a reset.
+    /// The eBPF programs then pass that peer no TCP segments of unknown connections, which its service proxy would
+    /// answer with a reset.
     pub(super) fn mark_left(&self, view: &mut View) {
         // `view.forwards` is set only with the nftables data plane.
         let uses_ebpf = view.forwards.is_none();
@@ -185,9 +185,8 @@ impl Hosts {
         let mut addresses = Vec::new();
         for peer in view.config.probed_peers() {
             let has_left = self.states.get(&peer.id) == Some(&Liveness::Left);
-            // The view must show the peer as silent too, because it keeps older probe results while this agent shuts
-            // down.
-            if has_left && ignores_probes(&view.probes, peer) {
+            // While this agent shuts down, `view` has older probe results than `states`. So both must agree.
+            if has_left && have_all_probes_timed_out(&view.probes, peer) {
                 addresses.extend_from_slice(&peer.addresses);
             }
         }
@@ -201,19 +200,21 @@ impl Hosts {
 
     /// The addresses of the hosts that are back after an outage, but get no new connections until their data plane has
     /// answered a probe. Each comes with the time at which the outage was noticed.
-    pub(super) fn returned(&self) -> Returned {
+    pub(super) fn returning_hosts(&self) -> Returned {
         let mut returned = Returned::new();
         for (_, outage) in self.outages().filter(|(_, outage)| outage.awaits_probe) {
-            returned.extend(outage.host.probes.keys().map(|address| (*address, outage.noticed_at)));
+            let addresses = outage.host.probes.keys();
+            returned.extend(addresses.map(|address| (*address, outage.noticed_at)));
         }
         returned
     }
 
-    /// Whether all peers have stopped answering, and at least one of them is still presumed to have its connections.
+    /// Whether this host may be cut off from the network: all peers are silent, and at least one of them is still
+    /// presumed to have its connections.
     ///
-    /// It may then be this host that is cut off. Once it is back, it may get segments of connections that began
-    /// elsewhere meanwhile, and must not reset them.
-    pub(super) fn are_all_peers_silent(&self, config: &Config) -> bool {
+    /// When the network returns, this host may get segments of connections that began elsewhere, and must not reset
+    /// them.
+    pub(super) fn may_be_cut_off(&self, config: &Config) -> bool {
         self.has_only_silent_peers(config)
             && self.outages().any(|(_, outage)| outage.host.keeps_connections())
     }

@@ -26,6 +26,8 @@ pub(super) struct Isolation {
 impl Isolation {
     /// Updates the set of peers whose agents stopped while this host was cut off from all peers. A peer stays in it
     /// until its agent runs again. Returns whether the set has changed.
+    ///
+    /// Such a peer may have connections to Pods that this host has never heard of.
     pub(super) fn update(&mut self, view: &View, probes: &Probes, now: Instant) -> bool {
         self.update_period(view, now);
         let Some((cut_off_from, cut_off_until)) = self.last_isolation else { return false };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kube_vip_base::cadence::{LISTENING_TIME, RESET_AFTER};
 use tokio::time::Instant;
 
-use super::evidence::{Pings, answers_ping, ignores_probes};
+use super::evidence::{Pings, answers_ping, have_all_probes_timed_out};
 use crate::view::View;
 
 #[derive(Default, PartialEq)]
@@ -22,10 +22,10 @@ impl Listening {
     /// Advances a new agent's startup phase, and returns whether a peer may have connections that this host has not
     /// been told of.
     ///
-    /// Peers report their connections to a new agent, but a silent peer cannot. The agent first gives all peers
-    /// [`LISTENING_TIME`] to answer a probe or a ping. If a peer is still silent then, it waits until [`RESET_AFTER`]
-    /// after its start, when that peer's connections would be reset anyway.
-    pub(super) fn update(&mut self, view: &View, pings: &Pings, now: Instant) -> bool {
+    /// Peers report their connections to a new agent, but a silent peer cannot. All peers get [`LISTENING_TIME`] to
+    /// answer a probe or a ping. If one is still silent then, the phase lasts until [`RESET_AFTER`] after the start,
+    /// which is the time after which any silent peer counts as dead.
+    pub(super) fn advance(&mut self, view: &View, pings: &Pings, now: Instant) -> bool {
         match *self {
             Self::New => *self = Self::AwaitingAnswersUntil(now + LISTENING_TIME),
             Self::AwaitingAnswersUntil(deadline) if deadline <= now => {
@@ -62,13 +62,13 @@ fn has_silent_peer(view: &View, pings: &Pings) -> bool {
     // `view.forwards` is set only with the nftables data plane.
     let uses_ebpf = view.forwards.is_none();
 
-    // A silent peer makes this host drop unknown segments instead of resetting them. That is only done for Services,
-    // because the clients of a dead API server need the reset to reconnect quickly.
+    // If this returns true, the data plane stops resetting unknown connections. That must not happen without Services:
+    // the clients are then those of API servers, and need the reset to reconnect quickly.
     let balances_services = !view.ports.is_empty() && uses_ebpf;
     if !balances_services {
         return false;
     }
 
     let mut peers = view.config.probed_peers();
-    peers.any(|peer| ignores_probes(&view.probes, peer) && !answers_ping(pings, peer))
+    peers.any(|peer| have_all_probes_timed_out(&view.probes, peer) && !answers_ping(pings, peer))
 }

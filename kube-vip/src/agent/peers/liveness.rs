@@ -31,18 +31,18 @@ pub(super) enum Liveness {
 
 impl Liveness {
     /// Returns the peer's next state, given the latest evidence. An outage begins when the peer becomes unreachable,
-    /// and lasts until its data plane, if it had one, answers again. `Left` means that its host runs on without
-    /// kube-vip.
+    /// and lasts until its data plane, if it had one, answers again. During an outage, this also decides whether the
+    /// peer keeps its connections. `Left` means that the peer is up but no longer runs kube-vip.
     pub(super) fn advance(self, evidence: &Evidence<'_>, now: Instant) -> Self {
         let outage_state = match self {
             Self::Live | Self::Left if evidence.has_become_unreachable() => {
                 Self::Silent(Outage::begin(evidence, now))
             }
             Self::Live | Self::Left => return Self::live_or_left(evidence),
-            silent_or_returning => silent_or_returning,
+            ongoing_outage => ongoing_outage,
         };
 
-        let mut next = outage_state.silent_or_returning(evidence, now);
+        let mut next = outage_state.advance_outage(evidence, now);
         next.decide_connection_reset(evidence, now);
 
         if next.outage().is_some_and(|outage| outage.has_ended(evidence)) {
@@ -56,7 +56,7 @@ impl Liveness {
     /// A peer is `Returning` once it shows any sign of life, such as an answer to ARP. Its eBPF data plane must then
     /// answer a probe by a deadline, to show that it has not rebooted. A peer that had no data plane cannot do that,
     /// and so skips this state.
-    fn silent_or_returning(self, evidence: &Evidence<'_>, now: Instant) -> Self {
+    fn advance_outage(self, evidence: &Evidence<'_>, now: Instant) -> Self {
         match self {
             Self::Silent(outage)
                 if outage.host.had_data_plane() && outage.answers_again(evidence) =>
@@ -82,7 +82,7 @@ impl Liveness {
         }
     }
 
-    /// The state of a peer that is in no outage: `Left` if its host runs on without kube-vip, and otherwise `Live`.
+    /// The state of a peer that is in no outage: `Left` if it is up but no longer runs kube-vip, and otherwise `Live`.
     fn live_or_left(evidence: &Evidence<'_>) -> Self {
         if evidence.is_up_without_kube_vip() { Self::Left } else { Self::Live }
     }

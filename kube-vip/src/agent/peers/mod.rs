@@ -50,22 +50,25 @@ pub(super) struct PeerVerdicts {
     /// The peers that know of Pods which this host has missed.
     peers_ahead: PeersAhead,
     isolation: Isolation,
-    listening: Listening,
+    startup_phase: Listening,
 }
 
 impl PeerVerdicts {
     /// Starts with the hosts that the previous agent of this instance had saved as dead.
     pub(super) fn new(instance: &str) -> Self {
-        let file = StateFile::new(&run_dir(), instance, "dead-hosts", "");
+        // The file is valid under any settings.
+        let no_scope = "";
+        let file = StateFile::new(&run_dir(), instance, "dead-hosts", no_scope);
         let (saved, _age): (BTreeSet<_>, _) = file.read().unwrap_or_default();
         Self {
             hosts: Hosts::inherit(saved.clone(), Instant::now()),
             file,
             saved,
+            // No peer is known to have older or newer Service endpoints than this host.
             peers_behind: StalePeers::default(),
             peers_ahead: PeersAhead::default(),
             isolation: Isolation::default(),
-            listening: Listening::default(),
+            startup_phase: Listening::default(),
         }
     }
 
@@ -80,19 +83,20 @@ impl PeerVerdicts {
         has_liveness_changed || have_endpoints_changed || has_isolation_changed
     }
 
+    /// Updates the set of peers whose agents stopped while this host was cut off. Returns whether it has changed.
     fn update_isolation(&mut self, view: &View, sources: &Sources) -> bool {
         self.isolation.update(view, &sources.probes.borrow(), Instant::now().into_std())
     }
 
     /// Compares the hash ("digest") that each peer reports of its Service endpoints with this host's hash of them, to
-    /// find the peers that have missed changes and those that know of changes which this host has missed. Returns
-    /// whether either set has changed.
+    /// find two sets. Peers that are "behind" have missed changes. Peers that are "ahead" know of changes that this
+    /// host has missed. Returns whether either set has changed.
     fn compare_endpoints(&mut self, view: &View, sources: &Sources) -> bool {
         let reported = sources.detector.digests.peers.borrow().clone();
         let probes = sources.probes.borrow();
         let now = Instant::now().into_std();
 
-        let have_lagging_peers_changed = self.peers_behind.update(view, &probes, &reported, now);
+        let have_peers_behind_changed = self.peers_behind.update(view, &probes, &reported, now);
 
         // A differing digest is normally tolerated for a moment, and longer in a large cluster, whose peers are probed
         // less often. A host that was cut off cannot wait: within seconds it starts to reset the connections that it
@@ -100,18 +104,17 @@ impl PeerVerdicts {
         let tolerated_lag =
             if view.cut_off { Duration::ZERO } else { ahead::LAG * sources.pace().usual_factor() };
 
-        // `peers_behind` keeps this host's digests, so it also knows the reported ones that match none of them.
+        // A peer may be ahead if this host has never computed the digest that it reports. The history of the computed
+        // digests is stored in `peers_behind`.
         let mismatches = self.peers_behind.mismatches(view, &probes, &reported);
-        let mut have_leading_peers_changed =
-            self.peers_ahead.update(mismatches, tolerated_lag, now);
+        let mut have_peers_ahead_changed = self.peers_ahead.update(mismatches, tolerated_lag, now);
 
-        // While it was cut off, this host has also missed the peers' reports of their UDP sessions. Note that for each
-        // peer with a mismatch.
+        // Peers also report their UDP sessions. Note that a host that was cut off may have missed those reports.
         if view.cut_off || self.isolation.is_recent(now) {
-            have_leading_peers_changed |= self.peers_ahead.mark_unreported();
+            have_peers_ahead_changed |= self.peers_ahead.mark_unreported();
         }
 
-        have_leading_peers_changed || have_lagging_peers_changed
+        have_peers_ahead_changed || have_peers_behind_changed
     }
 
     /// Updates the liveness of all peers. Requests an immediate probe of those that are back, and saves the dead ones
@@ -146,10 +149,10 @@ impl PeerVerdicts {
         let now = Instant::now();
         let mut has_changed = self.hosts.update(&observations, now);
 
-        sources.probe_returned(self.hosts.returned());
+        sources.request_immediate_probes(self.hosts.returning_hosts());
 
-        // The next agent needs the dead hosts during an API outage, which only agents with direct messages (a `group`)
-        // can detect.
+        // The saved hosts matter only during an API outage. An agent detects an outage only as part of a `group`, whose
+        // agents message each other directly.
         if group.is_some() {
             self.save_dead_hosts();
         }
@@ -157,9 +160,9 @@ impl PeerVerdicts {
         // A silent peer may come back without its agent, and so with outdated tables. `peers_behind` must know which
         // Service ports have changed meanwhile, before the plan sends that peer connections again.
         if !state.view.silent_hosts().is_empty() {
-            let endpoint_digests = sources.detector.digests.peers.borrow().clone();
+            let reported_digests = sources.detector.digests.peers.borrow().clone();
             has_changed |=
-                self.peers_behind.update(&state.view, &probes, &endpoint_digests, now.into_std());
+                self.peers_behind.update(&state.view, &probes, &reported_digests, now.into_std());
         }
         has_changed
     }
@@ -186,18 +189,17 @@ impl PeerVerdicts {
 
     /// Writes into `view` what is known of the peers: their failed links, their outages, and which of them have older
     /// or newer Service endpoints than this host.
-    pub(super) fn add_to(&mut self, view: &mut View, sources: &mut Sources) {
+    pub(super) fn update_view(&mut self, view: &mut View, sources: &mut Sources) {
         view.set_dead_links(sources.dead_links.borrow_and_update().clone());
         self.hosts.add_outages(view);
 
-        // A peer whose agent is away or restarting lacks the changed ports, and would reset their connections. So this
-        // very plan must avoid it, and the endpoints are compared without waiting for the next tick.
-        let is_some_agent_away = self.needs_full_plan_for_each_change();
-        if is_some_agent_away {
+        // A peer whose agent is away or restarting misses changes of Service ports, and would reset their connections.
+        // The coming plan must already avoid that peer, so compare the endpoints without waiting for the next tick.
+        if self.is_some_agent_away() {
             self.peers_behind.record_changes(&view.ports, Instant::now().into_std());
             self.compare_endpoints(view, sources);
         }
-        self.peers_behind.add_to(view);
+        self.peers_behind.write_into(view);
 
         // A peer whose agent stopped while this host was cut off may have newer endpoints too. It cannot say so, which
         // makes its lead over this host unknown.
@@ -209,8 +211,9 @@ impl PeerVerdicts {
         view.set_peers_ahead(peers_ahead);
     }
 
-    /// See [`StalePeers::needs_full_plan_for_each_change`].
-    pub(super) fn needs_full_plan_for_each_change(&self) -> bool {
+    /// Whether some peer's agent is gone, or has restarted and not caught up yet. Such a peer misses changes of
+    /// Services, and only a full plan can avoid it for the changed ports.
+    pub(super) fn is_some_agent_away(&self) -> bool {
         self.peers_behind.needs_full_plan_for_each_change()
     }
 
@@ -218,43 +221,46 @@ impl PeerVerdicts {
     /// the segments of unknown connections instead of resetting them.
     ///
     /// In Kubernetes, also marks the peers that run without kube-vip as having left.
-    pub(super) fn mark_unknown_connections(
+    pub(super) fn mark_cut_off_and_left_peers(
         &mut self,
         view: &mut View,
         state: &State,
         sources: &Sources,
     ) {
-        view.cut_off |= self.hosts.are_all_peers_silent(&view.config);
+        view.cut_off |= self.hosts.may_be_cut_off(&view.config);
         if state.cluster.is_none() {
             return;
         }
 
         // A new agent lacks the connection reports of any peer that has been silent since its start.
         let may_lack_reports =
-            self.listening.update(view, &sources.liveness.borrow(), Instant::now());
+            self.startup_phase.advance(view, &sources.liveness.borrow(), Instant::now());
         view.cut_off |= may_lack_reports;
 
         // Peers are marked as having left only after that startup phase.
-        if self.listening == Listening::Done {
+        if self.startup_phase == Listening::Done {
             self.hosts.mark_left(view);
         }
     }
 
-    /// Tracks the applied endpoints, and returns the digest of this host's.
+    /// Records the Service endpoints of the applied plan. Returns the hash of those on this host's node, or `None` if
+    /// it has never had any.
     pub(super) fn record_endpoints(&mut self, state: &State) -> Option<u64> {
         self.peers_behind.record_changes(&state.view.ports, Instant::now().into_std());
+        // `peers_behind` tracks the hashes of all nodes, including this one.
         self.peers_behind.digest(&state.config.local_peer.id)
     }
 
-    /// See [`heartbeats::hints`].
-    pub(super) fn hints(&self) -> impl Iterator<Item = String> {
-        heartbeats::hints(self.hosts.down())
+    /// The nodes that have stopped answering ping, as entries for the list of unhealthy backends that an owner sends to
+    /// its peers.
+    pub(super) fn dead_node_entries(&self) -> impl Iterator<Item = String> {
+        heartbeats::dead_node_entries(self.hosts.down())
     }
 
     /// The time until a verdict on a peer may change without a new observation. `None` if no timer is running.
     pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
         let outage_timer = self.hosts.time_to_next_update(now);
-        let startup_timer = self.listening.time_to_next_update(now);
+        let startup_timer = self.startup_phase.time_to_next_update(now);
         let restart_poll =
             self.peers_behind.has_unconfirmed_restart().then_some(CONFIRMATION_INTERVAL);
         [outage_timer, startup_timer, restart_poll].into_iter().flatten().min()

@@ -10,7 +10,7 @@ use super::evidence::Evidence;
 use crate::view::{Silence, SilentHost};
 
 /// Kubelets must reconnect before their Nodes count as unready.
-const RESET_API_SERVER_AFTER: Duration = Duration::from_secs(3);
+const RESET_API_CLIENTS_AFTER: Duration = Duration::from_secs(3);
 
 /// A live data plane answers a probe within this time. Until then the host keeps the slots that no other can take,
 /// which also stalls the connections that pass it on their way to a draining backend.
@@ -38,13 +38,14 @@ pub(super) struct Outage {
 impl Outage {
     /// Starts timing the outage of a peer that has just become unreachable.
     pub(super) fn begin(evidence: &Evidence<'_>, now: Instant) -> Self {
-        // `is_down` means that a missed ping has revealed the failure, which happens almost at once. Otherwise the
-        // kernel's neighbour table has noticed it, so the peer has been silent for at least that table's timeout.
-        let silent_since = if evidence.is_down { now } else { now - NEIGHBOUR_TIMEOUT };
+        // Ping reveals a failure almost at once. Otherwise the kernel's neighbour table has noticed it, so the peer has
+        // been silent for at least that table's timeout.
+        let is_found_by_ping = evidence.is_down;
+        let silent_since = if is_found_by_ping { now } else { now - NEIGHBOUR_TIMEOUT };
 
         Self {
             // The plan goes on using the peer's last known next hops and probe results.
-            host: evidence.last_known_paths(),
+            host: evidence.to_silent_host(),
             awaits_probe: false,
             noticed_at: now,
             silent_since,
@@ -83,6 +84,7 @@ impl Outage {
     /// Whether the outage is over: the host is reachable, and its data plane has answered a probe since the outage was
     /// noticed. A host that had no data plane before cannot answer probes, so it only has to be reachable.
     pub(super) fn has_ended(&self, evidence: &Evidence<'_>) -> bool {
+        // A returning data plane gets some time to answer at all of its addresses.
         if evidence.is_unreachable() || self.awaits_probe {
             return false;
         }
@@ -115,7 +117,7 @@ impl Outage {
 
         // If the peer ran an API server, the clients of that server are reset sooner than those of Services.
         self.host.has_lost_api_server =
-            self.ran_api_server && !shows_life && silent_for >= RESET_API_SERVER_AFTER;
+            self.ran_api_server && !shows_life && silent_for >= RESET_API_CLIENTS_AFTER;
 
         // Without Services, the API server's clients are the only ones, so there is no reason to wait any longer.
         let has_lost_all_clients = self.host.has_lost_api_server && !evidence.has_services();
@@ -133,7 +135,8 @@ impl Outage {
         self.set_silence(silence, &evidence.peer.id);
     }
 
-    /// Stores the verdict on the peer `node`, and logs a warning if the peer loses its connections by it.
+    /// Stores how the silence of the peer `node` is classified, such as brief or dead. Logs a warning if the peer
+    /// thereby loses its connections, unless it had no eBPF data plane.
     fn set_silence(&mut self, silence: Silence, node: &str) {
         let kept_connections_before = self.host.keeps_connections();
         self.host.silence = silence;
@@ -143,9 +146,10 @@ impl Outage {
         }
     }
 
-    /// The time after which the verdict may change without new evidence.
+    /// The time until the peer's silence reaches its next threshold: it counts as prolonged, or the connections to its
+    /// API server are reset, or all of its connections are. `None` if it has passed all three.
     pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
-        let limits = [RESET_API_SERVER_AFTER, PROLONGED_AFTER, RESET_AFTER];
+        let limits = [RESET_API_CLIENTS_AFTER, PROLONGED_AFTER, RESET_AFTER];
         limits
             .into_iter()
             .filter_map(|limit| (self.silent_since + limit).checked_duration_since(now))

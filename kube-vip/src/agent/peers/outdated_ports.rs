@@ -17,7 +17,7 @@ use kube_vip_base::{Change, Symbol};
 use kube_vip_common::hash::of_client as hash_address;
 
 use super::ahead::Mismatch;
-use super::probe_answer::{ProbeAnswer, has_agent, has_lost_agent, last_answer};
+use super::probe_answer::{ProbeAnswer, has_agent, has_recently_lost_agent, last_answer};
 use crate::config::{Affinity, Config, LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
 use crate::view::{LostSessions, OutdatedPorts, Probes, View};
 
@@ -74,17 +74,18 @@ struct Endpoint {
 impl PortChange {
     /// Whether a node that has missed this change must get no more connections of `port`.
     ///
-    /// That is so unless the port has session affinity and has only gained Pods there. The node's old Pods then still
-    /// work, and avoiding it would take their clients away from them.
-    fn outdates(&self, port: &TransportAddr, view: &View) -> bool {
+    /// The exception is a port with session affinity that has only gained Pods on that node. The old Pods still work
+    /// there, and their clients must stay with them.
+    fn requires_avoiding_node(&self, port: &TransportAddr, view: &View) -> bool {
         let balancer = view.ports.get(port);
         let has_affinity = balancer.is_some_and(|balancer| balancer.affinity == Affinity::ClientIp);
-        !(has_affinity && self.only_adds_pods)
+        let must_keep_clients = has_affinity && self.only_adds_pods;
+        !must_keep_clients
     }
 
-    /// Whether `pod` was added with this change, at a time when the agent of the peer that gave `answer` was surely
-    /// not running.
-    fn is_pod_unknown(&self, pod: &IpAddr, answer: &ProbeAnswer) -> bool {
+    /// Whether a peer cannot know of `pod`, because its agent was surely not running when this change added the Pod.
+    /// `answer` is that peer's last answer to a probe.
+    fn is_pod_unknown_to_peer(&self, pod: &IpAddr, answer: &ProbeAnswer) -> bool {
         self.new_pods.get(pod).is_some_and(|added_at| answer.agent_has_surely_missed(*added_at))
     }
 }
@@ -104,16 +105,17 @@ impl StalePeers {
     ) -> bool {
         self.forget_departed_nodes(&view.config);
         self.forget_confirmed_changes(view, reported);
-        self.has_absent_agent = view.config.probed_peers().any(|peer| has_lost_agent(peer, probes));
+        // Also note whether any peer has lost its agent, since each change then needs a full plan.
+        self.has_absent_agent =
+            view.config.probed_peers().any(|peer| has_recently_lost_agent(peer, probes));
 
         let mut outdated = self.update_missed_changes(view, probes);
         self.add_ports_with_new_hosts(&mut outdated, view, probes, now);
         self.add_long_absences(&mut outdated, view, probes, now);
-        self.add_starting_agents(&mut outdated, view, probes, reported, now);
+        self.keep_ports_of_restarting_peers(&mut outdated, view, probes, reported, now);
 
-        // Existing UDP sessions keep going to an outdated peer, unless it knows none of the port's current Pods on its
-        // node.
-        let lost_sessions = self.peers_with_unknown_udp_pods(&outdated, view, probes);
+        // Existing UDP sessions normally stay on an outdated peer. They are lost if all Pods that it knows are gone.
+        let lost_sessions = self.find_lost_udp_sessions(&outdated, view, probes);
         let has_changed = outdated != self.outdated || lost_sessions != self.lost_sessions;
         self.outdated = outdated;
         self.lost_sessions = lost_sessions;
@@ -143,15 +145,15 @@ impl StalePeers {
     }
 
     /// Compares the Service `ports` with those of the last call. Updates each node's digest, which is a hash of its
-    /// endpoints, and notes when a port has changed on a node or gained a host. The first call only sets the digests.
+    /// endpoints, and notes when a port has changed on a node or has spread to a new node. The first call only sets the
+    /// digests.
     pub(super) fn record_changes(&mut self, ports: &ServicePorts, now: Instant) {
         let Some(old_ports) = self.ports.replace(ports.clone()) else {
             self.set_first_digests(ports);
             return;
         };
 
-        // For each node and port whose endpoints differ, whether the change has only added to the node's existing
-        // endpoints.
+        // Collect each node and port whose endpoints differ. The value is true if the node has only gained endpoints.
         let mut changed = BTreeMap::new();
         for Change { key: port, old, new } in old_ports.changes(ports) {
             let before = old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
@@ -163,7 +165,7 @@ impl StalePeers {
                 self.toggle_in_digest(endpoint);
                 changed
                     .entry((endpoint.node, *port))
-                    .or_insert_with(|| keeps_endpoints(endpoint.node, &before, &after));
+                    .or_insert_with(|| has_only_gained_endpoints(endpoint.node, &before, &after));
             }
         }
 
@@ -177,6 +179,8 @@ impl StalePeers {
         }
     }
 
+    /// Computes each node's digest from the first set of Service `ports`. A digest starts at zero, and each of the
+    /// node's endpoints is added to it by XOR.
     fn set_first_digests(&mut self, ports: &ServicePorts) {
         for (port, balancer) in ports.iter() {
             for endpoint in ready_endpoints(port, balancer) {
@@ -231,7 +235,7 @@ impl StalePeers {
         changes.insert(port, PortChange { at: now, digest, new_pods, only_adds_pods });
     }
 
-    /// `None` for a node that has never had an endpoint.
+    /// The hash of the ready Service endpoints on `node`. `None` for a node that has never had an endpoint.
     pub(super) fn digest(&self, node: &str) -> Option<u64> {
         self.digests.get(&Symbol::from(node)).copied()
     }
@@ -314,7 +318,8 @@ impl StalePeers {
         for (node, mut changes) in std::mem::take(&mut self.unconfirmed_changes) {
             let Some(peer) = view.config.remote_peer(&node) else { continue };
             let Some(answer) = last_answer(peer, probes) else {
-                // A silent peer may return without its agent, so keep its changes of the ports that still exist.
+                // The peer does not answer probes. If it is in an outage, its data plane may come back without an
+                // agent, so keep the changes of the ports that still exist. Otherwise the changes are dropped.
                 if view.silent_hosts().contains_key(&peer.id) {
                     changes.retain(|port, _| view.ports.contains_key(port));
                     self.unconfirmed_changes.insert(node, changes);
@@ -323,8 +328,7 @@ impl StalePeers {
             };
 
             // An agent that still ran after a change has presumably applied it. But the reported stop time varies by a
-            // second, so a peer could flap. One that was outdated in the last result therefore keeps its changes until
-            // its agent is back.
+            // second. To avoid flapping, a peer that is already outdated keeps its changes until its agent is back.
             let was_outdated = self.outdated.contains_key(&peer.id);
             let stays_outdated = !answer.is_agent_running() && was_outdated;
             if !stays_outdated {
@@ -345,8 +349,7 @@ impl StalePeers {
     /// Handles the peers that were unreachable for a while and have come back without their agent. Adds to `outdated`
     /// the ports that have gained another host since that agent stopped.
     ///
-    /// Such a peer does not know the new host. If it got a segment of a connection that began there, it could not pass
-    /// it on.
+    /// Such a peer does not know the new host. So the peer could not pass on the segments of that host's connections.
     fn add_ports_with_new_hosts(
         &mut self,
         outdated: &mut OutdatedPorts,
@@ -363,7 +366,7 @@ impl StalePeers {
             let Some(peer) = view.config.remote_peer(node) else { continue };
             let Some(answer) = last_answer(peer, probes) else { continue };
 
-            // `agent_may_have_missed(time)` means that the agent had probably stopped by `time`.
+            // The agent is not running, and may already have stopped when the peer was last silent.
             let is_back_without_agent =
                 !answer.is_agent_running() && answer.agent_may_have_missed(*silent_at);
             if !is_back_without_agent {
@@ -380,8 +383,8 @@ impl StalePeers {
         }
     }
 
-    /// Adds to `outdated` the peers whose agents have been gone for at least [`LONG_ABSENCE`]. One whose agent stopped
-    /// before this one started may have missed any change, so all its ports are outdated.
+    /// Adds to `outdated` the peers whose agents have been gone for at least [`LONG_ABSENCE`]. If a peer's agent
+    /// stopped before the local agent started, it may have missed any change, so all ports are outdated there.
     fn add_long_absences(
         &mut self,
         outdated: &mut OutdatedPorts,
@@ -392,13 +395,14 @@ impl StalePeers {
         let own_start = *self.first_update.get_or_insert(now);
         for peer in view.config.probed_peers() {
             let Some(answer) = last_answer(peer, probes) else { continue };
-            if answer.agent_absence < LONG_ABSENCE || view.ports.is_empty() {
+            if answer.agent_last_ran_ago < LONG_ABSENCE || view.ports.is_empty() {
                 continue;
             }
 
             if answer.has_agent_run_since(own_start) {
-                // This host has seen every change that the peer has missed. Even an empty entry matters: it lets the
-                // plan go on using the peer for all other ports, although its agent is gone.
+                // This host has seen every change that the peer has missed. The plan gives up a peer whose agent stays
+                // away, unless `outdated` says exactly which ports to avoid there. So the peer needs an entry, even an
+                // empty one.
                 outdated.entry(peer.id.clone()).or_default();
             } else {
                 outdated.insert(peer.id.clone(), view.ports.keys().copied().collect());
@@ -406,11 +410,12 @@ impl StalePeers {
         }
     }
 
-    /// Keeps the ports of a restarting peer in `outdated`, because its new agent shows as running before it has applied
-    /// its first plan.
+    /// Copies a peer's outdated ports from the last result into the new one, `outdated`, while its agent restarts. A
+    /// new agent shows as running before it has updated its data plane.
     ///
-    /// The ports stay until the agent reports the expected digest of its endpoints, or for at most [`START_TIME`].
-    fn add_starting_agents(
+    /// The ports stay until the agent reports the expected hash ("digest") of its endpoints, or for at most
+    /// [`START_TIME`].
+    fn keep_ports_of_restarting_peers(
         &mut self,
         outdated: &mut OutdatedPorts,
         view: &View,
@@ -420,9 +425,9 @@ impl StalePeers {
     ) {
         let earlier_restarts = std::mem::take(&mut self.unconfirmed_restarts);
 
-        // `self.outdated` is the last result. A peer in it had no agent, so one that has an agent again has restarted.
-        let previously_outdated = &self.outdated;
-        for (node, ports) in previously_outdated {
+        // A peer in the last result had no agent. If it has an agent again, that agent has restarted.
+        let last_result = &self.outdated;
+        for (node, ports) in last_result {
             let Some(peer) = view.config.remote_peer(node) else { continue };
 
             // A node without endpoints has the digest zero.
@@ -440,10 +445,12 @@ impl StalePeers {
         }
     }
 
-    /// For each UDP port, finds the outdated peers that would send its sessions to Pods that no longer exist.
+    /// For each UDP port, finds the peers whose sessions are lost, because their data plane knows only Pods that no
+    /// longer exist.
     ///
-    /// That is so if all of the port's current Pods on the peer were added while its agent was gone.
-    fn peers_with_unknown_udp_pods(
+    /// That is so if all of the port's current Pods on the peer were added while its agent was gone. Only the peers in
+    /// `outdated`, which have missed changes, are examined.
+    fn find_lost_udp_sessions(
         &self,
         outdated: &OutdatedPorts,
         view: &View,
@@ -461,7 +468,9 @@ impl StalePeers {
 
             for (port, change) in changes {
                 let pods = udp_pods(&view.ports, port, node);
-                if !pods.is_empty() && pods.iter().all(|pod| change.is_pod_unknown(pod, &answer)) {
+                if !pods.is_empty()
+                    && pods.iter().all(|pod| change.is_pod_unknown_to_peer(pod, &answer))
+                {
                     lost.entry(*port).or_default().insert(peer.id.clone());
                 }
             }
@@ -469,7 +478,9 @@ impl StalePeers {
         lost
     }
 
-    pub(super) fn add_to(&self, view: &mut View) {
+    /// Replaces two results in `view`: the peers whose UDP sessions have lost their Pods, and the Service ports that
+    /// must avoid each peer because it has missed their changes.
+    pub(super) fn write_into(&self, view: &mut View) {
         view.set_lost_sessions(self.lost_sessions.clone());
         view.set_outdated_ports(self.outdated.clone());
     }
@@ -480,7 +491,7 @@ fn ports_to_avoid(
     changes: &BTreeMap<TransportAddr, PortChange>,
     view: &View,
 ) -> BTreeSet<TransportAddr> {
-    let missed = changes.iter().filter(|(port, change)| change.outdates(port, view));
+    let missed = changes.iter().filter(|(port, change)| change.requires_avoiding_node(port, view));
     missed.map(|(port, _)| *port).collect()
 }
 
@@ -508,7 +519,11 @@ fn udp_pods(ports: &ServicePorts, port: &TransportAddr, node: &str) -> BTreeSet<
 }
 
 /// Whether a node had endpoints before a change, and still has all of them.
-fn keeps_endpoints(node: Symbol, before: &BTreeSet<Endpoint>, after: &BTreeSet<Endpoint>) -> bool {
+fn has_only_gained_endpoints(
+    node: Symbol,
+    before: &BTreeSet<Endpoint>,
+    after: &BTreeSet<Endpoint>,
+) -> bool {
     let first = Endpoint { node, fingerprint: u64::MIN };
     let last = Endpoint { node, fingerprint: u64::MAX };
     let mut on_node = before.range(first..=last).peekable();

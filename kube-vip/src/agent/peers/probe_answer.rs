@@ -12,47 +12,51 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 const MARGIN: Duration = Duration::from_secs(2);
 
 /// An agent may run for this long after it has last set the clock.
-const LAST_TICK: Duration = Duration::from_secs(1);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An answer of a peer's eBPF programs to a probe. They answer even without an agent.
 ///
 /// A running agent writes the time into an eBPF map every second, and the answer says how old that value is. The agent
-/// thus last ran at `received_at - agent_absence`.
+/// thus last ran at `received_at - agent_last_ran_ago`.
 pub(super) struct ProbeAnswer {
     received_at: Instant,
     /// In whole seconds.
-    pub(super) agent_absence: Duration,
+    pub(super) agent_last_ran_ago: Duration,
 }
 
 impl ProbeAnswer {
     pub(super) fn is_agent_running(&self) -> bool {
-        self.agent_absence < AGENT_TIMEOUT
+        self.agent_last_ran_ago < AGENT_TIMEOUT
     }
 
     /// Whether the peer's agent last ran at `time` or later.
     pub(super) fn has_agent_run_since(&self, time: Instant) -> bool {
-        time + self.agent_absence <= self.received_at
+        // This is `time <= last_ran`, where `last_ran = received_at - agent_last_ran_ago`.
+        time + self.agent_last_ran_ago <= self.received_at
     }
 
     /// Whether the peer's agent may have missed an event at `time`, because it last ran before that or at most
     /// [`MARGIN`] later.
     pub(super) fn agent_may_have_missed(&self, time: Instant) -> bool {
-        self.received_at <= time + self.agent_absence + MARGIN
+        // This is `last_ran <= time + MARGIN`, where `last_ran = received_at - agent_last_ran_ago`.
+        self.received_at <= time + self.agent_last_ran_ago + MARGIN
     }
 
-    /// Whether the peer's agent has surely missed an event at `time`, because it last ran more than [`LAST_TICK`]
+    /// Whether the peer's agent has surely missed an event at `time`, because it last ran more than [`CLOCK_INTERVAL`]
     /// before that.
     pub(super) fn agent_has_surely_missed(&self, time: Instant) -> bool {
-        self.received_at + LAST_TICK < time + self.agent_absence
+        // This is `last_ran + CLOCK_INTERVAL < time`, where `last_ran = received_at - agent_last_ran_ago`.
+        self.received_at + CLOCK_INTERVAL < time + self.agent_last_ran_ago
     }
 }
 
-/// The last answer of the peer's data plane to a probe. `None` if it does not answer at any address.
+/// The latest probe answer from the first of the peer's addresses that answers. `None` if none does.
 pub(super) fn last_answer(peer: &Peer, probes: &Probes) -> Option<ProbeAnswer> {
     peer.addresses.iter().find_map(|address| match probes.get(address)? {
         Probe::Answered(reply) => Some(ProbeAnswer {
             received_at: reply.at.into_std(),
-            agent_absence: Duration::from_secs(reply.age.into()),
+            // A running agent writes a timestamp every second, and the reply has that timestamp's age.
+            agent_last_ran_ago: Duration::from_secs(reply.age.into()),
         }),
         _ => None,
     })
@@ -64,15 +68,14 @@ pub(super) fn has_agent(peer: &Peer, probes: &Probes) -> bool {
 
 /// Whether the peer's agent has been gone for at least [`AGENT_TIMEOUT`], but is still within the longer grace period
 /// in which the plan uses the peer. The peer's eBPF programs report that in their answers to probes.
-pub(super) fn has_lost_agent(peer: &Peer, probes: &Probes) -> bool {
+pub(super) fn has_recently_lost_agent(peer: &Peer, probes: &Probes) -> bool {
     peer.addresses.iter().any(|address| match probes.get(address) {
         Some(Probe::Answered(reply)) => {
-            // Despite its name, `has_agent` is true throughout the grace period.
+            // A peer counts as having an agent until the grace period has ended.
             let is_within_grace_period = reply.has_agent();
 
-            // `age` is the time since the agent last ran.
-            let agent_absence = Duration::from_secs(reply.age.into());
-            is_within_grace_period && agent_absence >= AGENT_TIMEOUT
+            let agent_last_ran_ago = Duration::from_secs(reply.age.into());
+            is_within_grace_period && agent_last_ran_ago >= AGENT_TIMEOUT
         }
         _ => false,
     })

@@ -60,7 +60,9 @@ impl Agent {
 
     /// Whether plans omit IPv6 because its programs are still loading.
     pub(in crate::agent) fn awaits_ipv6(&self, state: &State) -> bool {
-        state.lacks_ipv6() && self.ipv6_upgrade.refused.is_none()
+        // Programs that are needed but missing are being loaded, unless the last attempt has failed.
+        let last_load_error = &self.ipv6_upgrade.refused;
+        state.lacks_ipv6() && last_load_error.is_none()
     }
 
     /// Whether the drivers must compare the whole plan with the kernel's state, instead of applying only changes.

@@ -32,20 +32,22 @@ impl Agent {
             state.vrrp = groups.status(config);
         }
 
-        // Run the election's pending work, and read this host's role for each VIP. While the first tables are built,
-        // this host acts as if no VIP had an owner.
+        // Run the election's pending work, and read this host's role for each VIP. While the load balancing tables are
+        // built at startup, this host acts as if no VIP had an owner.
         self.election.settle(config);
         let mut roles = match self.phase {
             Phase::Preparing => VipRoles::default(),
             Phase::Serving | Phase::Leaving => self.election.standings(config),
         };
 
-        // Do not use a VIP that some other host may already answer for. The election shares among the hosts which VIPs
-        // have passed this detection (are "verified"), so it is both asked and told.
+        // Do not use a VIP that some other host may already answer for. The election records for all hosts which VIPs
+        // have passed this detection. If it keeps no record, only a VIP's first owner checks it, which is the owner in
+        // `first_epoch`.
         if let Some(detector) = &mut self.conflict_detector {
             let first_epoch = self.election.summary().first_epoch;
-            detector
-                .withhold_conflicts(&mut roles, first_epoch, |vip| self.election.is_verified(vip));
+            detector.withhold_unverified_vips(&mut roles, first_epoch, |vip| {
+                self.election.is_verified(vip)
+            });
             self.election.set_unverified(&detector.unverified());
         }
 
@@ -67,7 +69,7 @@ impl Agent {
             return Some(unready);
         }
 
-        // `counts` returns the reported backends only if their sender owns all VIPs.
+        // This yields the reported backends if their sender owns all VIPs, and otherwise `None`.
         let owners_report = self.sources.owner_readiness.borrow().clone();
         owners_report.counts(roles)
     }
@@ -101,6 +103,7 @@ impl Agent {
             VipRole::Follower { owner } => owner.as_deref(),
             VipRole::Owner { .. } => None,
         });
+        // Check whether the first sync of flows from any of those owners is still pending.
         peers.awaits(owners)
     }
 
@@ -125,7 +128,8 @@ impl Agent {
         }
 
         // A node that cannot forward to Pods offers its Service addresses to the peers.
-        let offered = self.handover.update(view, &state.connections.verdicts(), Instant::now());
+        let offered =
+            self.handover.addresses_to_give_up(view, &state.connections.verdicts(), Instant::now());
         unservable.extend(offered);
 
         let eligibility = Eligibility {
@@ -145,7 +149,9 @@ fn lease_placement(state: &State, view: &View) -> Placement {
     let mut peers = state.reached_peers();
     peers.retain(|name| !verdicts.faulty_nodes.contains_key(name));
 
-    Placement { ports: plan::ports_for_election(view), peers, forwards: state.has_programs() }
+    // Only the eBPF programs can forward to other nodes' Pods without kube-proxy.
+    let can_forward = state.has_programs();
+    Placement { ports: plan::ports_for_election(view), peers, forwards: can_forward }
 }
 
 /// The host's interfaces as the election should see them: `carrier` is overridden to say whether each is fit to carry
@@ -154,7 +160,8 @@ fn effective_links<'a>(state: &State, view: &'a View) -> Cow<'a, Links> {
     let mut links = Cow::Borrowed(&view.links);
 
     // A link that was found to be dead counts as down, even if it has a carrier.
-    for index in &view.dead_links().own {
+    let dead_links_of_this_host = &view.dead_links().own;
+    for index in dead_links_of_this_host {
         if let Some(link) = links.to_mut().values_mut().find(|link| link.index == *index) {
             link.carrier = false;
         }
@@ -163,9 +170,8 @@ fn effective_links<'a>(state: &State, view: &'a View) -> Cow<'a, Links> {
     // Attaching a program may reset the link. On a first installation that happens on all hosts at once, and none
     // should give up its VIPs for it.
     for (name, attachment) in state.drivers.dataplane.attachments() {
-        if attachment.reset_remaining().is_some()
-            && let Some(link) = links.to_mut().get_mut(name)
-        {
+        let is_link_resetting = attachment.reset_remaining().is_some();
+        if is_link_resetting && let Some(link) = links.to_mut().get_mut(name) {
             link.carrier = true;
         }
     }

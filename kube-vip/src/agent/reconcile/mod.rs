@@ -34,10 +34,13 @@ impl Agent {
         self.report(state, view, desired, outcome);
 
         // After an upgrade, the old agent still serves its proxied connections, and needs the health of their servers.
-        if state.draining.is_running() {
-            state.draining.set_verdicts(state.drivers.proxies.verdicts());
+        let old_agent = &state.draining;
+        if old_agent.is_running() {
+            let server_health = state.drivers.proxies.verdicts();
+            old_agent.set_verdicts(server_health);
         }
 
+        // The start is complete only with a plan for all VIPs, which lacks IPv6 while its programs are loading.
         let has_succeeded = state.failures.is_empty();
         if has_succeeded && !is_loading_ipv6 {
             self.report_started(state).await;

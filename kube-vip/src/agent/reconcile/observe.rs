@@ -55,18 +55,19 @@ impl Agent {
     }
 
     /// Starts loading eBPF programs with IPv6 support in the background, if the configuration needs it and the loaded
-    /// ones lack it. Reports a failed load, and returns whether a load is still awaited.
+    /// ones lack it. Reports a failed load, and returns whether a load is in progress.
     fn load_ipv6_programs(&mut self, state: &mut State, outcome: &mut Outcome) -> bool {
         let needs_ipv6 = state.config.limits.ipv6;
 
-        // `is_pending` also starts the load, unless one is running or has failed recently. `refused` is the error of
-        // the last attempt.
-        let is_pending = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
-        let failure = if is_pending { self.ipv6_upgrade.refused.clone() } else { None };
-        let is_awaited = is_pending && failure.is_none();
+        // This call also starts the load, unless one is running or has failed recently.
+        let are_programs_missing =
+            self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
+        let last_load_error = &self.ipv6_upgrade.refused;
+        let failure = if are_programs_missing { last_load_error.clone() } else { None };
+        let is_loading = are_programs_missing && failure.is_none();
 
-        // On a plain host, a failure makes the agent unready. In Kubernetes it is only a warning, because any Service
-        // can ask for IPv6.
+        // On a plain host, a failure makes the agent unready. In Kubernetes it is only logged and shown in the status.
+        // Any Service can ask for IPv6, and must not be able to make the agent unready.
         if state.cluster.is_none() {
             outcome.fail_with(failure);
         } else if failure != state.ipv6_failure {
@@ -75,7 +76,7 @@ impl Agent {
             }
             state.ipv6_failure = failure;
         }
-        is_awaited
+        is_loading
     }
 
     /// Sets the sysctls that keep the kernel from using or answering for a VIP in ARP on the wrong interface. Failures
@@ -111,12 +112,14 @@ impl Agent {
     /// Enables IP forwarding in the kernel if the nftables data plane is in use, and returns the result. Returns `None`
     /// with eBPF, which does not need it.
     fn enable_forwarding(&mut self, state: &State) -> Option<IpForwarding> {
-        if !state.drivers.dataplane.has_rules() {
+        let uses_nftables = state.drivers.dataplane.has_rules();
+        if !uses_nftables {
             return None;
         }
 
         let uplinks: Vec<_> = state.config.interfaces().collect();
-        Some(self.sysctls.enable_forwarding(plan::forwarded(&state.config), &uplinks))
+        let needed_ip_versions = plan::forwarded(&state.config);
+        Some(self.sysctls.enable_forwarding(needed_ip_versions, &uplinks))
     }
 
     /// Builds the view, which is the planner's whole input, from the latest observations, the election's results and
@@ -131,12 +134,14 @@ impl Agent {
         view.hops = observed.hops;
         view.forwards = observed.forwarding;
 
-        // Copy the election's results: each VIP's role, the unhealthy backends, the hash seed, whether this host holds
-        // the main Lease, and the removed VIPs that another agent still answers for.
+        // Copy the election's results.
         view.standings = elected.roles;
         view.unready = elected.unready;
+        // The seed of the load balancing hash.
         view.secret = elected.seed;
+        // Whether this host holds the main Lease.
         view.leads = elected.leads;
+        // The removed VIPs that another agent still answers for.
         view.set_departed_vips(self.election.departed_vips());
 
         // Hosts that have stopped answering ping count as unreachable at once.
@@ -148,7 +153,8 @@ impl Agent {
             feature.observe(&mut view, &|lease| is_serving && self.election.holds(lease));
         }
 
-        self.peers.add_to(&mut view, &mut self.sources);
+        // Add the peers' outages, and the changes that they or this host have missed.
+        self.peers.update_view(&mut view, &mut self.sources);
         self.keep_inherited_addresses(state, &mut view);
 
         // Decide whether this host may announce routes, and whether it may reset the connections that it does not know.
@@ -156,7 +162,7 @@ impl Agent {
         view.converged = may_announce_routes;
         view.cut_off =
             self.convergence.update_isolation(plan::has_lost_all_peers(&view), Instant::now());
-        self.peers.mark_unknown_connections(&mut view, state, &self.sources);
+        self.peers.mark_cut_off_and_left_peers(&mut view, state, &self.sources);
         view
     }
 
@@ -199,8 +205,7 @@ impl Agent {
             view.set_redirects_pods(cluster.options.redirects_pods);
             view.set_datapath(cluster.options.datapath);
 
-            // `firewall_rules` has the host's raw rules, and `firewall` the results of checking them against the last
-            // plan.
+            // Copy the host's firewall rules and routes, and the ports that the firewall check leaves to kube-proxy.
             view.set_firewall(&self.sources.firewall_rules.borrow());
             view.set_unrouted_networks(&self.sources.unrouted.borrow().networks);
             view.set_proxy_ports(&self.sources.firewall.borrow().proxy_ports);
@@ -221,17 +226,17 @@ impl Agent {
 
         // The first plan attaches the programs, and with them the fence.
         let will_be_fenced = view.fenced || (!self.planner.has_planned() && state.has_programs());
+        // An agent that is shutting down gives up its VIPs, and so keeps none.
         if self.phase == Phase::Leaving || !will_be_fenced {
             self.inheritance.clear();
         }
 
-        // Write the remaining addresses into the view.
-        self.inheritance.update(view, now);
+        self.inheritance.write_into(view, now);
     }
 
-    /// Returns whether this host knows enough to announce routes for its VIPs. It also may once routes have been held
-    /// back for too long, or have been announced before. `is_loading_ipv6` means that the eBPF programs for IPv6 are
-    /// still being loaded.
+    /// Returns whether this host knows enough to announce routes for its VIPs. The result is also true once routes have
+    /// been held back for too long, or have been announced before. `is_loading_ipv6` means that the eBPF programs for
+    /// IPv6 are still being loaded.
     fn update_convergence(&mut self, state: &State, view: &View, is_loading_ipv6: bool) -> bool {
         let Some(routing) = &view.config.routing else { return false };
 
@@ -240,6 +245,7 @@ impl Agent {
         let uses_ebpf = view.forwards.is_none();
         let awaits_peers = uses_ebpf && (routing.awaits_hosts || has_unprobed_peer(state, view));
 
+        // An address counts as inherited only until the election has named its owner.
         let are_all_owners_known = view.inherited_addresses().is_empty();
         let is_complete = self.planner.has_planned()
             && !is_loading_ipv6
@@ -267,7 +273,9 @@ pub(super) fn has_unprobed_peer(state: &State, view: &View) -> bool {
 
 /// Whether the health check of the local API server has a result, or there is no such check.
 fn is_api_server_health_known(view: &View) -> bool {
-    plan::is_server_up(view).is_some()
+    // Without a check, the server counts as healthy.
+    let health_if_known = plan::is_server_up(view);
+    health_if_known.is_some()
 }
 
 /// Whether this host's routes must be withdrawn: it was drained by its configuration or by a command, or it cannot
@@ -277,5 +285,8 @@ fn should_withdraw_routes(state: &State) -> bool {
 
     routing.drained
         || state.is_drained
-        || Handover::should_withdraw_routes(&state.config, &state.connections.verdicts())
+        || Handover::should_withdraw_for_forwarding_fault(
+            &state.config,
+            &state.connections.verdicts(),
+        )
 }

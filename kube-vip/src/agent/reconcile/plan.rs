@@ -67,8 +67,8 @@ impl Planner {
             }
         }
 
-        // The baseline is the plan as if all backends worked. `follow` updates it in place, unless the change affects
-        // other parts of the plan.
+        // The baseline is the plan as if all backends worked. Patch it in place, unless the change affects other parts
+        // of the plan.
         let is_baseline_updated = plan::follow(view, baseline, changed);
         if !is_baseline_updated {
             return false;
@@ -76,8 +76,8 @@ impl Planner {
 
         view.ports.extend(changed.iter().cloned());
 
-        // The probe inputs hold the baseline's frontends. The connection monitor's verdicts take the failing backends
-        // out of those.
+        // Give the connection monitor the baseline's frontends to probe. The desired frontends are those same ones,
+        // without the backends that its verdicts show to be failing.
         self.probe_inputs = Arc::new(self.probe_inputs.updated(view, &baseline.dataplane));
         desired.dataplane.frontends = verdicts.apply(&self.probe_inputs);
         true

@@ -39,8 +39,8 @@ impl Agent {
         // Tell the peers a hash of the Service endpoints that this host has applied.
         self.publish_endpoint_digest(state);
 
-        // A restarted owner already has connections that a failover would end. The election must learn that cost of
-        // moving its VIPs at once, and not only at the next tick.
+        // A restarted owner already has connections that a failover would end. Tell the election so without waiting for
+        // the next tick.
         if is_starting {
             self.set_move_costs(state);
         }
@@ -128,7 +128,8 @@ impl Agent {
 
         // Without a quorum, only the results of an owner count.
         let Some(peer_channel) = &state.drivers.peers else { return };
-        let is_owner = view.standings.values().any(|role| matches!(role, VipRole::Owner { .. }));
+        let roles = &view.standings;
+        let is_owner = roles.values().any(|role| matches!(role, VipRole::Owner { .. }));
         if !is_owner {
             peer_channel.report_excluded(None);
             return;
@@ -138,17 +139,17 @@ impl Agent {
         // In a large cluster, only owners probe all nodes often, so the same list also names the dead nodes.
         let is_large_cluster = !self.sources.pace().is_small();
         if is_large_cluster {
-            let dead_nodes = self.peers.hints();
-            excluded.extend(dead_nodes);
+            excluded.extend(self.peers.dead_node_entries());
         }
         peer_channel.report_excluded(Some(excluded));
     }
 
-    /// Call this after a plan has been applied. Publishes a hash of the Service endpoints that this host's data plane
-    /// serves, from which peers tell whether it is up to date. Nothing is published if the plan was only partly
-    /// applied.
+    /// Publishes a hash of the Service endpoints that this host's data plane serves, from which peers tell whether it
+    /// is up to date. Call this after each plan. Nothing is published if the plan was only partly applied.
     pub(in crate::agent) fn publish_endpoint_digest(&mut self, state: &State) {
+        // Also note the ports that this plan has taken over from kube-proxy, which must be done for every plan.
         self.local_connections.record(&state.desired.dataplane);
+
         let digest = self.peers.record_endpoints(state);
 
         let is_applied = state.failures.is_empty() && !state.lacks_ipv6();
@@ -163,7 +164,8 @@ fn describe_foreign(HeldAddress { address, interface }: &HeldAddress) -> String 
 /// Whether the agent is still starting up: it has applied no complete plan, the last plan had no election
 /// results, or a service proxy has been detected or lost in the `new_view`.
 fn is_starting(state: &State, new_view: &View) -> bool {
-    let had_no_roles = state.view.standings.is_empty();
+    let previous_roles = &state.view.standings;
+    let had_no_roles = previous_roles.is_empty();
     let has_service_proxy_changed = state.view.has_service_proxy != new_view.has_service_proxy;
     !state.has_started || had_no_roles || has_service_proxy_changed
 }

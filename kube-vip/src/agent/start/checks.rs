@@ -28,7 +28,7 @@ pub(super) fn check(config: &Config, links: &Links) -> anyhow::Result<()> {
 /// Fails if the election's shared secret is configured but cannot be loaded.
 fn check_secret(config: &Config) -> anyhow::Result<()> {
     if let Some(secret) = config.election.secret() {
-        election::protection(secret)?;
+        let _credentials = election::protection(secret)?;
     }
     Ok(())
 }

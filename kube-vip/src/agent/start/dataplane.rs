@@ -64,8 +64,9 @@ impl FencedHost {
         clock_writer.set()?;
 
         // Conflict detection is skipped if the data plane is inherited, because the previous agent has done it. With a
-        // Lease it always runs, since the Lease records which VIPs need no second check.
-        let is_inherited = dataplane.unavailable.is_none() && !dataplane.started_empty();
+        // Lease, the detector is started even then: it skips the VIPs that the Lease records as checked.
+        let has_ebpf = dataplane.unavailable.is_none();
+        let is_inherited = has_ebpf && !dataplane.started_empty();
         let detects_conflicts = has_lease || !is_inherited;
         let conflict_detector = detects_conflicts.then(|| ConflictDetector::start(config, links));
 
@@ -75,7 +76,7 @@ impl FencedHost {
             dataplane.expire_rules();
         }
 
-        // Fence the elected VIPs.
+        // Stop answering ARP and neighbour discovery for the elected VIPs.
         dataplane.silence(uplinks, config.vips.elected())?;
 
         let sysctls = open_sysctls(dir, config, &dataplane);
@@ -93,8 +94,8 @@ impl FencedHost {
 }
 
 /// Opens the data plane's driver with eBPF, and falls back to nftables if the host does not allow that. With
-/// `needs_programs`, a failure to load the eBPF programs is an error instead. An obstacle that is known before loading
-/// always causes the fallback.
+/// `needs_programs`, a failure to load the eBPF programs is an error instead. That applies only to loading: if the
+/// programs cannot be attached on this host, it always falls back.
 async fn open_driver(
     config: &Config,
     links: &Links,
@@ -108,8 +109,8 @@ async fn open_driver(
         return Ok(Driver::without_ebpf(&config.instance, reason));
     }
 
-    let balances = !config.load_balancers.is_empty() || !config.services.is_empty();
-    let hook = likely_hook(config.xdp_mode, balances, config.interfaces(), links);
+    let has_load_balancers = !config.load_balancers.is_empty() || !config.services.is_empty();
+    let hook = likely_hook(config.xdp_mode, has_load_balancers, config.interfaces(), links);
     match Driver::with_ebpf(hook, &config.instance, &config.limits, preloaded) {
         Ok(driver) => Ok(driver),
         Err(reason) if needs_programs => anyhow::bail!("eBPF is unavailable: {reason}"),
@@ -121,8 +122,10 @@ async fn open_driver(
 /// plane is in use.
 fn open_sysctls(dir: &Path, config: &Config, dataplane: &Driver) -> Sysctls {
     let mut sysctls = Sysctls::new(dir, &config.instance);
-    if !dataplane.has_rules() {
-        // An earlier agent without programs may have switched forwarding on.
+    let uses_nftables = dataplane.has_rules();
+    if !uses_nftables {
+        // An earlier agent may have used nftables, and switched forwarding on. `close` restores the original values,
+        // and leaves the record empty and usable.
         sysctls.close();
     }
     sysctls
@@ -141,7 +144,10 @@ async fn ebpf_obstacle(config: &Config, uplinks: &Uplinks) -> Option<String> {
 }
 
 /// Removes the addresses that a killed agent has left, unless the new fence will cover them. The fence keeps the kernel
-/// from answering ARP for VIPs that this host does not own, so this must run while the old one is still in place.
+/// from answering ARP for VIPs that this host does not own, so this must run while the killed agent's fence is still in
+/// place.
+///
+/// Does nothing if all VIPs are routed, or if they never fail over.
 async fn remove_unfenced(addresses: &mut Addresses, config: &Config) {
     if config.is_only_routed() || !config.election.fails_over() {
         return;

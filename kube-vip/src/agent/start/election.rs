@@ -37,7 +37,7 @@ impl ElectionSetup<'_> {
     /// Starts the election of VIP owners. Returns it with the `Peers` handle, through which flows are replicated to the
     /// other candidates, if there is one.
     pub(super) async fn start(mut self) -> anyhow::Result<(Box<dyn Election>, Option<Arc<Peers>>)> {
-        // With a Kubernetes Lease, the agents also message each other directly. They know each other by these keys.
+        // With a Kubernetes Lease, the agents also send each other direct messages. `identity` has this agent's keys.
         let agent_group = self.start_group()?;
         let identity = agent_group.as_ref().map(|group| Identity {
             claim_key: group.handle.public_key(),
@@ -50,7 +50,6 @@ impl ElectionSetup<'_> {
         let peers = if self.config.election.secret().is_some()
             && let Some(vrrp_groups) = election.vrrp()
         {
-            // `travels` takes the eBPF maps whose flows are replicated.
             let replication_maps = self.dataplane.travels();
             vrrp_groups.replicate(self.config, replication_maps).await?
         } else if let Some(raft_member) = election.member() {
@@ -59,7 +58,7 @@ impl ElectionSetup<'_> {
             self.discover_peers(identity)
         };
 
-        // The same connections carry the owner's report of the unhealthy backends.
+        // The VIPs' owner also uses those connections to tell the other hosts which backends are unhealthy.
         if let Some(peers) = &peers {
             self.sources.owner_readiness = peers.owner_readiness();
         }
@@ -78,11 +77,11 @@ impl ElectionSetup<'_> {
         cluster.start_group(self.config, settings, self.sources, self.contested.clone())
     }
 
-    /// Starts the kind of election that the configuration asks for. With a Lease, `group` lets the agents message each
-    /// other while the API server is down.
+    /// Starts the kind of election that the configuration asks for. With a Lease, `agent_messaging` lets the agents
+    /// message each other while the API server is down.
     async fn start_election(
         &mut self,
-        group: Option<GroupTasks>,
+        agent_messaging: Option<GroupTasks>,
     ) -> anyhow::Result<Box<dyn Election>> {
         let config = self.config;
         let fence = self.dataplane.fence();
@@ -114,7 +113,7 @@ impl ElectionSetup<'_> {
                     on_link_down,
                     links,
                     heartbeat,
-                    group,
+                    agent_messaging,
                 )?)
             }
         })
@@ -128,11 +127,10 @@ impl ElectionSetup<'_> {
 
         let store = &mut candidacy.by;
         if let ElectionStore::Lease { settings, .. } = store {
-            // `unavailable` is the reason why eBPF cannot be used. Without eBPF, `strength` says what kind of fence the
-            // interface has.
-            let has_ebpf = self.dataplane.unavailable.is_none();
-            settings.fenced =
-                has_ebpf || self.dataplane.strength(&self.config.interface).keeps_deadlines();
+            // The eBPF programs always enforce the deadline. Without them, it depends on the interface's kind of fence.
+            let why_no_ebpf = &self.dataplane.unavailable;
+            settings.fenced = why_no_ebpf.is_none()
+                || self.dataplane.strength(&self.config.interface).keeps_deadlines();
         }
         Ok(candidacy)
     }
@@ -140,7 +138,9 @@ impl ElectionSetup<'_> {
     /// Starts replicating flows over the quorum's own connections. Returns `None` without eBPF, which has the flow
     /// maps.
     fn replicate_in_quorum(&mut self, member: &mut Member) -> Option<Peers> {
-        let peers = Peers::start(member.post(), self.dataplane.travels()?);
+        let quorum_messenger = member.post();
+        let replication_maps = self.dataplane.travels()?;
+        let peers = Peers::start(quorum_messenger, replication_maps);
         member.set_receiver(peers.receiver());
         Some(peers)
     }
@@ -148,12 +148,13 @@ impl ElectionSetup<'_> {
     /// Starts connecting to the agents that are found through Kubernetes, and replicating flows to them. Returns `None`
     /// if there is no discovery, or no use for it.
     fn discover_peers(&mut self, identity: Option<Identity>) -> Option<Peers> {
-        // `travels` takes the eBPF maps whose flows are replicated. Without eBPF there are none.
+        // Take the eBPF maps whose flows are replicated. Without eBPF there are none.
         let replication_maps = self.dataplane.travels();
         let discovery = self.discovery.take()?;
 
         // To place Service Leases, agents must know which of them are alive, even with nothing to replicate.
-        let serves_services = discovery.key == SERVICES_PEER;
+        let node_annotation = discovery.key;
+        let serves_services = node_annotation == SERVICES_PEER;
         if replication_maps.is_none() && !serves_services {
             return None;
         }

@@ -140,8 +140,8 @@ pub(super) async fn run(
     let view = View::beginning(Arc::clone(&config), ports, links);
     let mut sources = start_sources(&view, cluster.as_ref(), &host).await?;
 
-    // Start the optional features from the newest configuration. It is not validated yet, so keep the instance name,
-    // whose change will be refused.
+    // Start the optional features from the newest configuration. That one is not validated yet. Validation would refuse
+    // a changed instance name, so the original name is used.
     let (backlog, mut changes) = collector.finish().await?;
     let features = features::start(Startup {
         config: &Config { instance: config.instance.clone(), ..backlog.config.clone() },
@@ -151,7 +151,7 @@ pub(super) async fn run(
         wake: &sources.features,
     })?;
 
-    // Start the election.
+    // Start the election. It reports the VIPs of this host for which another agent answers too, as "contested".
     let (contested_sender, contested_vips) = mpsc::channel(EVENT_QUEUE_LEN);
     let election_setup = ElectionSetup {
         config: &config,
@@ -195,6 +195,7 @@ pub(super) async fn run(
         drivers.dataplane.handshakes(),
         drivers.peers.as_deref().map(Peers::bulletin),
     );
+    // Many tables take long to build, so that is done before this host acquires any VIP.
     let needs_prebuild = view.ports.len() > PREBUILD_THRESHOLD;
     let state = State::new(&name, view, sources.probes.clone(), connections, drivers, cluster, api);
     let plan_requested = Arc::clone(&state.plan_requested);
@@ -252,6 +253,7 @@ async fn check_host(config: Config, preload: &mut Preload) -> anyhow::Result<Che
 
     let links = links::snapshot().await.context("failed to list network interfaces")?;
     let dir = RunDir::new(run_dir());
+    // This only creates the empty set of locks. `Configs::new` locks the VIPs.
     let no_vips_yet = [];
     let locks = VipLocks::acquire(&dir, &config.instance, no_vips_yet)?;
 
@@ -292,15 +294,16 @@ async fn start_sources(
     sources.watch_firewall(firewall_affects_plan).await;
 
     // A service proxy, such as kube-proxy, learns the Services' addresses from their status. So it matters only if this
-    // agent `writes` that status.
+    // agent writes the Services' status.
     if let Some(cluster) = cluster
         && cluster.manager.services.as_ref().is_some_and(|services| services.writes)
     {
         sources.look_for_service_proxy(cluster.server.clone());
     }
 
-    // Start the heartbeats early, so that the first plan does not send connections to a node that the previous agent
-    // knew to be dead. This is limited to small clusters, in which every host checks all peers at the full rate.
+    // An inherited data plane may be avoiding a dead node. Start the heartbeats early, so that this agent finds that
+    // node dead too before its first plan. This is limited to small clusters, in which every host checks all peers at
+    // the full rate.
     let inherits_data_plane = host.is_inherited;
     if inherits_data_plane && cluster.is_some() && Pace::of(view).is_small() {
         peers::update_heartbeat_targets(view, &sources);
@@ -399,12 +402,13 @@ impl Agent {
         let request_server = self.serve_requests(socket, queries, dump_signal, upgrade_sender);
         tasks.set.spawn(connection_monitor);
 
-        // The eBPF programs' clock must outlive `tasks`, because peers forward to this host until it has left.
+        // This task shows the peers that the agent is alive, so that they keep forwarding to this host. It is not one
+        // of `tasks`, because it must also run during the shutdown.
         let clock_stalled = self.spawn_clock(clock_writer);
 
         // In an upgrade, requests are served only after the takeover, so that they never see an agent without VIPs.
-        if let Some(link) = upgrade_role.predecessor() {
-            self.complete_upgrade(link).await;
+        if let Some(old_agent) = upgrade_role.predecessor() {
+            self.complete_upgrade(old_agent).await;
         }
         tasks.set.spawn(request_server);
 
@@ -424,12 +428,13 @@ impl Agent {
         stalled
     }
 
-    /// Completes an upgrade: takes over from the old agent at `link`, and applies the first plan. The old agent is then
-    /// told to stop accepting, and is followed until its last connection has ended.
-    async fn complete_upgrade(&mut self, link: &Link) {
-        self.take_over(link).await;
+    /// Completes an upgrade: takes over from the old agent, and applies the first plan. `old_agent` is the socket to
+    /// that process.
+    async fn complete_upgrade(&mut self, old_agent: &Link) {
+        self.take_over(old_agent).await;
         self.reconcile().await;
-        self.state.lock().await.draining.follow(link.clone());
+        // Tell the old agent to stop accepting, and track its open connections until the last one has ended.
+        self.state.lock().await.draining.follow(old_agent.clone());
     }
 
     /// Builds the load balancing tables before this host acquires any VIP. Otherwise the kernel would answer for the

@@ -31,8 +31,7 @@ pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Sn
     found.extend(snapshot.connections.problems());
     found.extend(blocked_replies(snapshot).take(SAMPLE_SIZE).map(|(_, condition)| condition));
 
-    // Add a notice if the snapshot itself is out of date.
-    found.extend(snapshot.outdated());
+    found.extend(snapshot.snapshot_age_notice());
 
     // Add the conditions of the host as a whole, which are summaries, unless `found` has their details already.
     let codes: BTreeSet<Code> = found.iter().map(|condition| condition.code).collect();
@@ -44,7 +43,8 @@ pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Sn
     }
 }
 
-/// The codes of the findings that make a host-wide summary with `code` redundant.
+/// Maps the `code` of a host-wide summary to the codes of more detailed findings. If one of those is present, the
+/// summary is redundant.
 ///
 /// A code can be listed for itself, because the findings for single watches or interfaces use the same code as their
 /// summary.
@@ -63,8 +63,8 @@ fn details_of(code: Code) -> &'static [Code] {
     }
 }
 
-/// Builds a reduced status for diagnosis, with only the VIPs, Services and frontends that may have a problem. Most
-/// kinds are limited to [`SAMPLE_SIZE`] entries.
+/// Builds a reduced status for diagnosis, with only the VIPs, Services and frontends that may have a problem. Each kind
+/// of problem is limited to [`SAMPLE_SIZE`] entries, except for address conflicts.
 fn status_of_likely_problems(snapshot: &Snapshot) -> Status {
     let planned = &snapshot.desired.dataplane;
     let with_conflicts =
@@ -77,7 +77,11 @@ fn status_of_likely_problems(snapshot: &Snapshot) -> Status {
 
     Status {
         vips: vips(snapshot, with_conflicts.chain(unowned.take(SAMPLE_SIZE))),
-        services: [troubled_services(snapshot), failing_services(snapshot)].concat(),
+        services: [
+            services_with_reported_problems(snapshot),
+            services_failing_on_this_node(snapshot),
+        ]
+        .concat(),
         frontends: frontends(snapshot, first.chain(degraded.take(SAMPLE_SIZE))),
         ..snapshot.base_status()
     }
@@ -93,7 +97,7 @@ fn is_degraded(frontend: &Frontend) -> bool {
 
 /// The status of the Services for which the configuration source has reported problems. At most [`SAMPLE_SIZE`] are
 /// returned for each combination of reasons.
-fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
+fn services_with_reported_problems(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     let mut count_by_reasons = BTreeMap::new();
     let mut sample = Vec::new();
 
@@ -114,7 +118,7 @@ fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
 
 /// The status of up to [`SAMPLE_SIZE`] Services that may fail on this node, although the configuration source reports
 /// no problem for them.
-fn failing_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
+fn services_failing_on_this_node(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     let mut failing = Vec::new();
     for service in snapshot.config.services.values() {
         // Building a status is expensive, so a cheaper test comes first.
@@ -132,14 +136,20 @@ fn failing_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
 /// Whether a Service has a problem that can make connections fail. Being left to the service proxy counts only with
 /// `externalTrafficPolicy: Local`.
 fn may_fail(service: &ServiceStatus) -> bool {
-    let mut reasons = service.troubles.iter().map(|problem| &problem.reason);
-    reasons.any(|reason| service.policy == "Local" || reason != ServiceCondition::DELEGATED)
+    // Under `Local`, the service proxy drops the traffic on a node without a Pod.
+    let has_local_policy = service.policy == "Local";
+    service.troubles.iter().any(|problem| {
+        let is_left_to_proxy = problem.reason == ServiceCondition::DELEGATED;
+        has_local_policy || !is_left_to_proxy
+    })
 }
 
 /// Whether a Service may have a problem although the configuration source reports none: this host leaves it to the
 /// service proxy, or all Pods of one of its ports are on nodes that have stopped answering.
 fn is_suspect(snapshot: &Snapshot, service: &Service) -> bool {
-    if !service.troubles.is_empty() {
+    // Services with reported problems are listed separately.
+    let has_reported_problems = !service.troubles.is_empty();
+    if has_reported_problems {
         return false;
     }
 

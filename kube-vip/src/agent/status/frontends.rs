@@ -47,6 +47,7 @@ pub(super) fn all_down_warning(
     (port, frontend): (&TransportAddr, &Arc<Frontend>),
 ) -> Option<String> {
     let backends = &frontend.backends;
+    // `all_down` is set only if the frontend goes on using its unhealthy backends.
     let is_failing_open = frontend.all_down;
     let effect = if is_failing_open {
         "failing open"
@@ -85,9 +86,11 @@ fn is_down_only_elsewhere(backend: &plan::Backend) -> bool {
 /// still used.
 pub(super) fn proxy_down_warning((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
     let name = &proxy.name;
-    if proxy.all_down {
+    let is_failing_open = proxy.all_down;
+    if is_failing_open {
         return Some(format!("{name} at {address}: all backends are unhealthy; failing open"));
     }
+    // A backend's share is its weight, or 0 if it is excluded.
     let has_usable_backend = proxy.upstreams.iter().any(|upstream| upstream.share() > 0);
     if has_usable_backend {
         return None;
@@ -246,6 +249,7 @@ fn backend_status(
         state: if is_ready { BackendState::Ready } else { BackendState::NotReady },
         reason,
         health: backend.health.as_deref().map(health_status),
+        // The hosts' shared verdict on whether the backend is up, if they have one.
         agreed: backend.agreed,
         weight: backend.weight,
         share: f64::from(effective_weight(backend)) / f64::from(total_weight.max(1)),
@@ -279,7 +283,7 @@ fn backend_path(path: &ForwardingPath) -> BackendPath {
 type Fault = (Code, String);
 
 /// A reason why no backend of the frontend gets new connections: nothing balances on this host, or the Service has no
-/// serving Pod of the VIP's IP family. The text is shown in each backend's row, and so speaks of one Pod.
+/// serving Pod of the VIP's IP family.
 fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Option<Fault> {
     if let Balancer::Nobody(reason) = &snapshot.balancer {
         return Some((Code::BackendUnreachable, reason.clone()));
@@ -300,6 +304,7 @@ fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend)
         return None;
     }
 
+    // No Pod serves. The text is in the singular, because it is shown in each Pod's row.
     let reason = "the Pod does not serve; only its open sessions continue";
     Some((Code::BackendNotServing, reason.to_owned()))
 }
@@ -336,9 +341,9 @@ fn unhealthy_reason(snapshot: &Snapshot, backend: &plan::Backend) -> Option<Stri
     // `agreed` is the hosts' shared verdict on whether the backend is up.
     let is_reported_down = backend.agreed == Some(false);
 
-    // Unless only other hosts see a failure, this host's own check gives the reason. There is none if that check passes
-    // or does not exist.
-    if is_down_here || !is_reported_down {
+    let is_down_only_by_report = is_reported_down && !is_down_here;
+    if !is_down_only_by_report {
+        // Use the error of this host's own check, if there is one.
         return check_failure(own_check?);
     }
 
@@ -370,6 +375,7 @@ fn connection_status(
         Some(port) if has_failed_probe || plan_fault.is_none() => monitor.problem(port, backend),
         _ => None,
     };
+    // After a failed probe, no code is stored separately, because `problem` has its own.
     let (fault_code, unready_reason) = match &problem {
         Some(problem) if has_failed_probe => (None, Some(problem.message.clone())),
         _ => plan_fault.unzip(),
@@ -381,7 +387,7 @@ fn connection_status(
         handshakes: monitor.handshakes(&server),
         // Other frontends may use this backend too, and then add to its counters.
         shared: snapshot.traffic.is_shared(&server),
-        // `problem` is the form for clients. `probed` keeps the whole condition for the agent's own use.
+        // The problem is stored twice: in the short form of the JSON status, and as the whole condition.
         problem: problem.clone().map(Into::into),
         probed: problem.map(Box::new),
         cause: fault_code,

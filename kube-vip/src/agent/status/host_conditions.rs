@@ -74,7 +74,7 @@ impl HostConditions {
     }
 
     pub(super) fn warnings(&self) -> Vec<Condition> {
-        let warnings = self.conditions.iter().filter(|condition| is_warning(condition));
+        let warnings = self.conditions.iter().filter(|condition| is_listed_as_warning(condition));
         warnings
             .map(|warning| Condition { message: display_text(warning), ..warning.clone() })
             .collect()
@@ -159,14 +159,15 @@ impl HostConditions {
         self.conditions.extend(no_service_proxy(state));
 
         if let Balancer::Nobody(reason) = driver.balancer() {
-            self.add_missing_balancer(state, &reason);
+            self.add_unbalanced_conditions(state, &reason);
         }
     }
 
     /// Adds what fails because neither eBPF nor nftables can balance on this host, for the given `reason`.
-    fn add_missing_balancer(&mut self, state: &State, reason: &str) {
-        // The nftables fallback may be active, and yet have failed to install its balancing rules. It leaves Services
-        // to kube-proxy, so its frontends are the other load balancers, which nothing else serves.
+    fn add_unbalanced_conditions(&mut self, state: &State, reason: &str) {
+        // The nftables fallback may be active, and yet have failed to install its balancing rules. That breaks its
+        // frontends, which come from the configuration. Services are not affected, because it leaves them to
+        // kube-proxy.
         let uses_nftables = state.drivers.dataplane.has_rules();
         if uses_nftables && !state.desired.dataplane.frontends.is_empty() {
             self.add(Code::NothingBalances, [format!("nothing balances: {reason}")]);
@@ -191,10 +192,11 @@ impl HostConditions {
         }
     }
 
-    /// Adds the conditions about backends: nodes without an agent, and load balancers whose backends are all down.
+    /// Adds the conditions about backends: nodes without an agent, ports that are not balanced because no backend
+    /// accepts connections, and load balancers whose backends are all down.
     fn add_backends(&mut self, state: &State) {
-        self.add(Code::NodesWithoutAgent, peers::agentless_notice(state));
-        self.add(Code::NodesDown, peers::agentless_warning(state));
+        self.add(Code::NodesWithoutAgent, peers::agentless_nodes_notice(state));
+        self.add(Code::NodesDown, peers::agentless_nodes_down_warning(state));
 
         for balancer in &state.config.load_balancers {
             if plan::is_port_left_to_host(balancer, &state.view) {
@@ -226,9 +228,9 @@ fn unbalanced_port_note(balancer: &LoadBalancer) -> Condition {
     Condition { severity: Severity::Note, ..Code::AllBackendsDown.about(name, message) }
 }
 
-/// Whether `condition` is listed among the status's warnings. An outage of all backends is, and also stays among the
-/// notices, where scripts look for it.
-fn is_warning(condition: &Condition) -> bool {
+/// Whether `condition` is listed among the status's warnings. That includes the error that all backends are down, which
+/// is also listed among the notices, where scripts look for it.
+fn is_listed_as_warning(condition: &Condition) -> bool {
     let is_outage =
         condition.code == Code::AllBackendsDown && condition.severity == Severity::Error;
     is_outage || WARNINGS.contains(&condition.code)

@@ -22,7 +22,7 @@ use self::frontends::{frontends, proxies};
 pub(super) use self::host_conditions::HostConditions;
 pub(super) use self::lists::services_not_listed;
 pub(super) use self::overview::overview;
-pub(super) use self::parts::{in_parts, of_balancer, of_service};
+pub(super) use self::parts::{as_chunks_if_long, of_balancer, of_service};
 pub(super) use self::peers::blocked_replies;
 pub(super) use self::quorum::of_witness;
 pub(super) use self::servers::server_report;
@@ -103,7 +103,7 @@ fn without_features(state: &State, conditions: &HostConditions) -> Status {
         data_plane: Some(data_plane(state)),
         fence: Some(fence(state)),
         reply_devices: reply_devices(state),
-        clients: clients(state),
+        clients: local_clients(state),
         peers: peers::peers(state),
         quorum: state.quorum.as_ref().map(quorum::status),
         vrrp: state.vrrp.clone(),
@@ -135,10 +135,12 @@ fn data_plane(state: &State) -> DataPlaneStatus {
 
 /// The mechanism that ends this host's ownership if the agent hangs.
 fn fence(state: &State) -> FenceStatus {
-    let strength = match state.drivers.dataplane.strength(&state.config.interface) {
+    // Convert the driver's type into that of the status.
+    let mechanism = state.drivers.dataplane.strength(&state.config.interface);
+    let strength = match mechanism {
         FenceMechanism::Programs => FenceStrength::Programs,
         FenceMechanism::Rules => FenceStrength::Nftables,
-        // Without a fence, ownership ends only when the address expires. A foreign address, which was on the host
+        // Here, ownership ends only when the address's lifetime expires. A foreign address, which was on the host
         // before the agent started, never expires.
         FenceMechanism::Lifetime if state.foreign_addresses.is_empty() => FenceStrength::Lifetime,
         FenceMechanism::Lifetime | FenceMechanism::None => FenceStrength::None,
@@ -199,7 +201,7 @@ fn egress_mode(egress: Egress) -> EgressMode {
 
 /// Reports how connections from this host's own processes reach a VIP: redirected (`Led`) to a backend by eBPF socket
 /// hooks on a cgroup, or else through the VIP's owner.
-fn clients(state: &State) -> ClientsStatus {
+fn local_clients(state: &State) -> ClientsStatus {
     let dataplane = &state.drivers.dataplane;
     let sockets = dataplane.sockets();
     let processes = match state.config.local_clients {
@@ -226,23 +228,26 @@ fn replication(state: &State, mut report: Report) -> ReplicationStatus {
         report.sent.retain(|_, progress| progress.behind > 0);
     }
 
-    // `translations` counts updates of NAT flows, and `strays` those of local flows that hash to the peer. `sweeping`
-    // means that a full resync is running.
     let hosts = report.sent.into_iter().map(|(id, progress)| ReplicationHostStatus {
         id,
+        // Whether the peer is connected.
         reached: progress.reached,
+        // The updates sent of NAT flows, and of local flows that hash to the peer.
         translations: progress.translations,
         strays: progress.strays,
         behind: progress.behind,
+        // Whether a full resync is running.
         sweeping: progress.sweeping,
         lag_ms: progress.lag.as_millis() as u64,
     });
 
     ReplicationStatus {
         hosts: hosts.collect(),
+        // The flow records that this host has received, and those that it has rejected.
         translations: report.translations,
         strays: report.strays,
         refused: report.refused,
+        // The error of peer discovery.
         trouble: report.trouble,
     }
 }

@@ -103,21 +103,22 @@ pub(in crate::agent) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<S
 
 /// Returns the status as streams of chunks, or `None` if it is small enough to send at once. Counters are read as each
 /// chunk is sent.
-pub(in crate::agent) fn in_parts(snapshot: &Arc<Snapshot>) -> Option<LongStatus> {
+pub(in crate::agent) fn as_chunks_if_long(snapshot: &Arc<Snapshot>) -> Option<LongStatus> {
     let planned = &snapshot.desired.dataplane;
     if snapshot.config.services.len() <= CHUNK_SIZE && planned.frontends.len() <= CHUNK_SIZE {
         return None;
     }
 
+    // Each closure converts one chunk of a list into its status entries.
     Some(LongStatus {
         head: snapshot.base_status(),
-        vips: parts(snapshot, &planned.vips, |snapshot, chunk| {
+        vips: stream_chunks(snapshot, &planned.vips, |snapshot, chunk| {
             vips(snapshot, chunk.iter().copied())
         }),
-        services: parts(snapshot, &snapshot.config.services, |snapshot, chunk| {
+        services: stream_chunks(snapshot, &snapshot.config.services, |snapshot, chunk| {
             services(snapshot, chunk.iter().map(|(_, service)| *service))
         }),
-        frontends: parts(snapshot, &planned.frontends, |snapshot, chunk| {
+        frontends: stream_chunks(snapshot, &planned.frontends, |snapshot, chunk| {
             frontends(snapshot, chunk.iter().copied())
         }),
     })
@@ -127,7 +128,7 @@ pub(in crate::agent) fn in_parts(snapshot: &Arc<Snapshot>) -> Option<LongStatus>
 type Convert<K, V, T> = fn(&Snapshot, &[(&K, &V)]) -> Vec<T>;
 
 /// A stream that converts `all` one chunk at a time, and yields to other tasks after each.
-fn parts<K, V, T>(
+fn stream_chunks<K, V, T>(
     snapshot: &Arc<Snapshot>,
     all: &CowMap<K, V>,
     convert: Convert<K, V, T>,

@@ -13,8 +13,8 @@ use crate::view::{Hop, PathState, Probe, Probes, View};
 
 /// The status of each address of each peer.
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
-    // Start from the latest probe results. The last plan's view also marks the hosts that have stopped answering ping
-    // as silent, which is known sooner, so that mark takes precedence.
+    // Start from the latest probe results. Ping reveals a failure sooner than probes do, and the last plan's view
+    // includes it. So a host that is silent in that view counts as silent.
     let mut probes = state.probes.borrow().clone();
     for (address, probe) in &state.view.probes {
         if *probe == Probe::Silent {
@@ -47,9 +47,11 @@ fn peer_status(
         _ => None,
     };
 
-    let path = match hop.map(|hop| hop.through) {
+    let hop_kind = hop.map(|hop| hop.through);
+    let path = match hop_kind {
         Some(HopKind::Link) => PeerPath::Link,
         Some(HopKind::Tunnel) => PeerPath::Tunnel,
+        // NAT is used for a host without an agent, so it is no path to a peer.
         Some(HopKind::Nat) | None => PeerPath::None,
     };
 
@@ -97,8 +99,8 @@ fn unusable_reason(
     let has_answered = matches!(probes.get(&address), Some(Probe::Answered(_)));
     let is_down = matches!(state.view.hops.get(&address), Some(Hop::Unresolved { .. }));
 
-    // A problem in a peer's answer always counts. A missing answer counts only if this host has eBPF programs, since it
-    // otherwise needs none on the peer. Neither counts for an unused address.
+    // A problem in a peer's answer always counts. A missing answer means that the peer lacks eBPF programs, which
+    // matters only if this host uses eBPF too. Neither counts for an unused address.
     let probe_matters = (has_answered || state.has_programs())
         && !is_unused_ipv6_address(state, probes, id, address);
     if probe_matters && let Some(obstacle) = obstacle {
@@ -131,14 +133,14 @@ fn is_unused_ipv6_address(state: &State, probes: &Probes, id: &str, address: IpA
 }
 
 /// The nodes that are not listed as peers.
-pub(super) fn agentless_notice(state: &State) -> Option<String> {
+pub(super) fn agentless_nodes_notice(state: &State) -> Option<String> {
     let count = state.config.features.agentless_nodes.len();
     (count > 0).then(|| format!("nodes without an agent, which are not listed as peers: {count}"))
 }
 
 /// Warns of nodes that have Pods but no agent, and seem to be down because none of their next hops resolves. Next hops
 /// are tracked only for hosts with backends.
-pub(super) fn agentless_warning(state: &State) -> Option<String> {
+pub(super) fn agentless_nodes_down_warning(state: &State) -> Option<String> {
     const MAX_NAMES: usize = 5;
 
     let mut down = Vec::new();
@@ -202,8 +204,10 @@ impl<'a> Sender<'a> {
     }
 }
 
-/// The hosts whose packets the network drops if they have a VIP as their source address, for each IP version. A peer
-/// says so of itself in its answers to probes, and this host finds it out by its own probes.
+/// The hosts whose packets the network drops if they have a VIP as their source address, for each IP version.
+///
+/// Each peer reports its own result in its probe answers. This host's result comes from the probes that it sends. In
+/// both cases, the probed address only selects the IP version.
 fn blocked_hosts(snapshot: &Snapshot) -> BTreeSet<Sender<'_>> {
     let this_host = snapshot.config.local_peer.id.as_str();
     let mut blocked = BTreeSet::new();

@@ -45,7 +45,11 @@ pub(in crate::agent) fn of_witness(
 
 /// Whether this member has lost touch with the majority, so that the leader and owners it knows may be outdated.
 pub(super) fn is_cut_off(status: &node::NodeStatus) -> bool {
-    status.role != node::Role::Outside && !status.agreeing && status.holding.is_empty()
+    let is_member = status.role != node::Role::Outside;
+    let has_current_shared_state = status.agreeing;
+    // VIPs are granted only while a majority acknowledges the leader, so owning one shows recent contact.
+    let owns_vips = !status.holding.is_empty();
+    is_member && !has_current_shared_state && !owns_vips
 }
 
 /// Why this host is in no working quorum.
@@ -68,8 +72,9 @@ pub(super) fn status(raft_status: &node::NodeStatus) -> QuorumStatus {
         hosts: raft_status.hosts.iter().map(host).collect(),
         // Whether a membership change is in progress.
         changing: raft_status.changing,
-        // The VIPs and the hosts (`strangers`) on which the local configuration and the quorum disagree.
+        // The VIPs that only some hosts configure.
         differing: raft_status.differing.clone(),
+        // The hosts on which the membership and the local configuration disagree.
         strangers: raft_status.strangers.clone(),
         trouble: error(raft_status).map(str::to_owned),
     };

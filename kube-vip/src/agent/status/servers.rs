@@ -143,7 +143,9 @@ fn server_state(
         ServerMode::Drained => ServerState::Draining,
         ServerMode::Enabled if is_down => ServerState::Down,
         ServerMode::Enabled if weight > 0 => ServerState::Up,
+        // The weight is 0 from here on. A backup has that weight while it is not in use.
         ServerMode::Enabled if is_backup => ServerState::Standby,
+        // Any other server of weight 0 keeps its connections, but gets no new ones.
         ServerMode::Enabled => ServerState::Draining,
     }
 }

@@ -51,15 +51,19 @@ fn owner_name(snapshot: &Snapshot, address: &IpAddr) -> Option<String> {
 /// The packets that the data plane has counted for a port; 0 if it has no frontend for it.
 fn packet_count(snapshot: &Snapshot, port: &TransportAddr) -> u64 {
     match snapshot.desired.dataplane.frontends.get(port) {
-        Some(frontend) => snapshot.traffic.frontend(*port, frontend.size).packets,
+        Some(frontend) => {
+            let hash_table_size = frontend.size;
+            snapshot.traffic.frontend(*port, hash_table_size).packets
+        }
         None => 0,
     }
 }
 
-/// Adds the Service's problems that only this node can see to those that the configuration source has reported.
+/// Adds the problems that only this node can see to a Service's `status`. Its list of problems, `troubles`, already has
+/// those that were found in the Service's definition.
 fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &config::Service) {
     let inputs = snapshot.connections.inputs();
-    status.troubles.extend(delegations(snapshot, &inputs.frontends, service));
+    status.troubles.extend(ports_left_to_proxy_problems(snapshot, &inputs.frontends, service));
     status.troubles.extend(no_proxy_endpoints(snapshot, service, status));
     status.troubles.extend(no_live_node(snapshot, status));
     status.troubles.extend(no_local_pod(snapshot, service, status));
@@ -74,8 +78,8 @@ fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &confi
     let no_address =
         status.troubles.iter_mut().find(|problem| problem.reason == Code::NoAddress.name());
     if let Some(problem) = no_address
-        && let Some(pools) = &snapshot.pools
-        && let Some(cause) = pools.of(&service.name)
+        && let Some(allocation_obstacles) = &snapshot.pools
+        && let Some(cause) = allocation_obstacles.of(&service.name)
     {
         problem.text = format!("it has no address yet: {cause}");
     }
@@ -85,19 +89,20 @@ fn has_problem(status: &ServiceStatus, reason: &str) -> bool {
     status.troubles.iter().any(|problem| problem.reason == reason)
 }
 
-/// Whether the source has already left a port of the Service to the service proxy.
+/// Whether the Service's definition already has the condition that a port is left to the service proxy, such as
+/// kube-proxy. That does not cover the ports that only this node leaves to it.
 pub(super) fn is_delegated(service: &config::Service) -> bool {
     service.troubles.iter().any(|condition| condition.reason == ServiceCondition::DELEGATED)
 }
 
 /// Reports a Service that has no ready Pod, and whose ports are left to the service proxy, such as kube-proxy. Those
-/// ports have no frontend here that would report their lack of backends. A Service for which the configuration source
-/// has already reported such a delegation is skipped.
+/// ports have no frontend here that would report their lack of backends.
 fn no_proxy_endpoints(
     snapshot: &Snapshot,
     service: &config::Service,
     status: &ServiceStatus,
 ) -> Option<ServiceProblem> {
+    // If the Service's own conditions already mention the service proxy, nothing is added.
     if !status.pods.is_empty() || is_delegated(service) {
         return None;
     }
@@ -144,8 +149,8 @@ fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServicePr
     })
 }
 
-/// Reports a Service with `externalTrafficPolicy: Local` that this node owns without having one of its Pods, if its
-/// traffic is dropped for that reason.
+/// Reports that traffic is dropped because the Service has `externalTrafficPolicy: Local`, and this node owns its
+/// address but runs none of its Pods.
 fn no_local_pod(
     snapshot: &Snapshot,
     service: &config::Service,
@@ -160,21 +165,26 @@ fn no_local_pod(
     }
 
     let is_reported_already = has_problem(status, Code::NoEndpoints.name());
-    if is_reported_already || !needs_local_pod(snapshot, service, status) {
+    if is_reported_already || !is_proxied_or_tunnelled(snapshot, service, status) {
         return None;
     }
 
     // If another Service shares the address, that is the better explanation.
-    let text = shared_address(config, &service.name).unwrap_or_else(|| {
+    let shared_address_message = shared_address(config, &service.name);
+    let text = shared_address_message.unwrap_or_else(|| {
         let remedy = local_pod_remedy(config, service);
         format!("owner {node} has no Pod, so policy Local drops the traffic; {remedy}")
     });
     Some(ServiceProblem { reason: Code::NoLocalEndpoints.name().to_owned(), text })
 }
 
-/// Whether a Service's traffic goes through the service proxy or a WireGuard tunnel. Under the traffic policy
-/// `Local`, both drop it on a node without a Pod.
-fn needs_local_pod(snapshot: &Snapshot, service: &config::Service, status: &ServiceStatus) -> bool {
+/// Whether a Service's traffic goes through the service proxy or a WireGuard tunnel. Under the traffic policy `Local`,
+/// both drop it on a node without a Pod. A tunnel counts only if the Service has a Pod somewhere.
+fn is_proxied_or_tunnelled(
+    snapshot: &Snapshot,
+    service: &config::Service,
+    status: &ServiceStatus,
+) -> bool {
     let is_proxied = !snapshot.has_programs
         || has_problem(status, ServiceCondition::DELEGATED)
         || ports(service).any(|port| snapshot.view.proxy_ports().contains_key(&port));
@@ -202,7 +212,7 @@ fn local_pod_remedy(config: &config::Config, service: &config::Service) -> &'sta
 
 /// Reports the Service's ports that this node leaves to the service proxy, such as kube-proxy. There is one problem for
 /// each cause.
-fn delegations(
+fn ports_left_to_proxy_problems(
     snapshot: &Snapshot,
     frontends: &Frontends,
     service: &config::Service,
@@ -242,6 +252,8 @@ fn delegation_cause<'a>(
 /// For a port that bypasses load balancing, returns the announce-only setting as the cause. Returns `None` if there is
 /// another cause, which the configuration source reports itself.
 fn announce_only_cause(service: &config::Service, balancer: &LoadBalancer) -> Option<&'static str> {
+    // The setting is not stored with the port. It is the cause that remains once these two others are ruled out: the
+    // port has no entry in the data plane at all, or the Service has a condition that names a cause.
     if balancer.lacks_frontend() || is_delegated(service) {
         return None;
     }

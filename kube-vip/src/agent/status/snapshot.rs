@@ -70,6 +70,7 @@ impl Snapshot {
         let cluster = state.cluster.as_ref();
         let conditions = HostConditions::of(state);
 
+        // Services exist only in Kubernetes.
         let mut selection = None;
         if cluster.is_some()
             && let Some(query) = service
@@ -95,11 +96,13 @@ impl Snapshot {
             main_lease: cluster.and_then(|cluster| cluster.lease.clone()),
             announce_error: state.drivers.announce_error(),
             fence: dataplane.fence(),
+            // Whether that fence enforces ownership deadlines in the kernel.
             is_fenced: state.is_fenced(),
             // Whether this host has lost touch with the quorum's majority.
             is_cut_off: state.quorum.as_ref().is_some_and(quorum::is_cut_off),
             // Whether eBPF is available.
             has_programs: dataplane.unavailable.is_none(),
+            // What balances on this host: eBPF, nftables or nothing.
             balancer: dataplane.balancer(),
             traffic: dataplane.traffic(),
             owners: state.owners.clone(),
@@ -117,14 +120,16 @@ impl Snapshot {
         status
     }
 
+    /// The status's warnings, plus one with this snapshot's age if it is not current.
     pub(in crate::agent) fn warnings(&self) -> Vec<Condition> {
         let mut warnings = self.warnings.clone();
-        warnings.extend(self.outdated().map(Condition::summarised));
+        warnings.extend(self.snapshot_age_notice().map(Condition::summarised));
         warnings
     }
 
-    /// Says how old this snapshot is, if it was saved before a long change. Returns `None` for a current one.
-    pub(super) fn outdated(&self) -> Option<Condition> {
+    /// Returns a notice with this snapshot's age, or `None` for a current snapshot. Requests get an older one while the
+    /// agent is busy applying a large change.
+    pub(super) fn snapshot_age_notice(&self) -> Option<Condition> {
         let seconds = self.saved_at?.elapsed().as_secs_f64();
         let message =
             format!("the agent is applying a change, so this is its state of {seconds:.1} s ago");
@@ -146,15 +151,15 @@ impl SavedSnapshot {
         let service_count = state.config.services.len().max(state.view.config.services.len());
         let last_saved = self.latest.borrow().as_ref().and_then(|snapshot| snapshot.saved_at);
 
-        // Requests wait for `MAX_WAIT` anyway, so a snapshot that is younger than that is good enough.
+        // A snapshot that is younger than `MAX_WAIT` is reused.
         let has_recent_snapshot = last_saved.is_some_and(|time| time.elapsed() < MAX_WAIT);
         if service_count < MIN_SERVICES || has_recent_snapshot {
             return;
         }
 
-        let all_services = None;
+        let no_service_filter = None;
         let snapshot =
-            Snapshot { saved_at: Some(Instant::now()), ..Snapshot::of(state, all_services) };
+            Snapshot { saved_at: Some(Instant::now()), ..Snapshot::of(state, no_service_filter) };
         self.latest.send_replace(Some(Arc::new(snapshot)));
     }
 
@@ -168,7 +173,8 @@ impl SavedSnapshot {
 }
 
 /// Whether applying a change may take so long that status requests need a saved snapshot meanwhile. Saving one takes
-/// longer than a small change does. Any change of the nodes counts, because it may rebuild all tables.
+/// longer than a small change does. Any change of the nodes counts, because it may rebuild all tables. That includes
+/// the nodes whose eBPF programs have `stopped`.
 pub(in crate::agent) fn is_large_change(from: &DataPlane, to: &DataPlane) -> bool {
     from.frontends.changes(&to.frontends).nth(MAX_QUICK_CHANGES).is_some()
         || from.vips.changes(&to.vips).nth(MAX_QUICK_CHANGES).is_some()
@@ -183,6 +189,9 @@ pub(in crate::agent) struct Reader {
 }
 
 impl Reader {
+    /// Returns a snapshot of the agent's state. If `service` is given, the optional features report only on it. If the
+    /// main loop holds the state for longer than [`MAX_WAIT`], returns the snapshot that it has saved beforehand
+    /// instead.
     pub(in crate::agent) async fn read(&self, service: Option<&str>) -> Arc<Snapshot> {
         let copy = |state: &State| Arc::new(Snapshot::of(state, service));
         current_or_saved(&self.state, copy, self.saved.clone()).await

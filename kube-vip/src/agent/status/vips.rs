@@ -11,6 +11,8 @@ use crate::plan;
 use crate::status::history::owners::Changes;
 use crate::status::{ConflictStatus, LeaseStatus, VipStatus};
 
+/// Builds the status of each `planned` VIP. The plan also lists the host's own addresses that have balanced ports.
+/// Those are no VIPs, and are skipped.
 pub(super) fn vips<'a>(
     snapshot: &Snapshot,
     planned: impl Iterator<Item = (&'a IpAddr, &'a plan::Vip)>,

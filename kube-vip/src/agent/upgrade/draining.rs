@@ -12,10 +12,10 @@ use crate::status::version;
 
 /// The previous agent, for as long as it has connections.
 #[derive(Clone, Default)]
-pub(in crate::agent) struct Draining(Arc<Mutex<Option<Exchange>>>);
+pub(in crate::agent) struct Draining(Arc<Mutex<Option<OldAgent>>>);
 
 #[derive(Default)]
-struct Exchange {
+struct OldAgent {
     loads: Loads,
     verdicts: Verdicts,
 }
@@ -49,7 +49,7 @@ impl Agent {
                 state.drivers.proxies.take_over(proxy, sockets);
 
                 // The old agent goes on serving its open connections, whose counts are `loads`.
-                *state.draining.lock() = Some(Exchange { loads, ..Exchange::default() });
+                *state.draining.lock() = Some(OldAgent { loads, ..OldAgent::default() });
             }
             Ok(_) => warn!("the previous agent has handed nothing over: {}", link::unexpected()),
             Err(error) => warn!("the previous agent has handed nothing over: {error:#}"),
@@ -97,12 +97,12 @@ impl Draining {
         self.lock().is_some()
     }
 
-    /// The open and queued connections of this agent's proxies, plus those that older agents still serve after an
-    /// upgrade.
+    /// The "loads" of this agent's proxies, which are their counts of open and queued connections, plus those that
+    /// older agents still serve after an upgrade.
     pub(in crate::agent) fn total_connection_counts(&self, proxies: &Proxies) -> Loads {
         let mut total = proxies.loads();
-        if let Some(exchange) = &*self.lock() {
-            for (name, load) in &exchange.loads {
+        if let Some(old_agent) = &*self.lock() {
+            for (name, load) in &old_agent.loads {
                 total.entry(name.clone()).or_default().add(load);
             }
         }
@@ -110,20 +110,20 @@ impl Draining {
     }
 
     pub(in crate::agent) fn set_verdicts(&self, verdicts: Verdicts) {
-        if let Some(exchange) = &mut *self.lock() {
-            exchange.verdicts = verdicts;
+        if let Some(old_agent) = &mut *self.lock() {
+            old_agent.verdicts = verdicts;
         }
     }
 
     /// Stores the old agent's connection counts, and returns the health verdicts to send back.
     fn exchange(&self, loads: Loads) -> Verdicts {
-        let mut exchange = self.lock();
-        let exchange = exchange.get_or_insert_default();
-        exchange.loads = loads;
-        exchange.verdicts.clone()
+        let mut guard = self.lock();
+        let old_agent = guard.get_or_insert_default();
+        old_agent.loads = loads;
+        old_agent.verdicts.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Exchange>> {
+    fn lock(&self) -> MutexGuard<'_, Option<OldAgent>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -96,8 +96,8 @@ impl Agent {
             let addresses = std::mem::replace(&mut state.drivers.addresses, placeholder);
             upkeep = Some(Upkeep { clock, addresses, held: state.desired.addresses.clone() });
         } else if state.config.election.fails_over() {
-            // Without pinned programs, the new agent sets up its own fence. End this agent's leases, so that its fence
-            // stops answering for the VIPs.
+            // Without pinned programs, the new agent sets up its own fence. End the old agent's leases, so that this
+            // host stops answering ARP and NDP for the VIPs.
             stop_answering(&fence);
         }
         dataplane.release();
@@ -120,15 +120,16 @@ impl Predecessor {
             self;
 
         // The main loop has ended, so tasks take over its duties. `send_heartbeats` keeps VRRP from resigning. `upkeep`
-        // keeps the pinned data plane from expiring, and has its own handle because the handover aborts it.
+        // keeps the pinned data plane from expiring. It is spawned outside `tasks`, so that it can be aborted alone.
         let mut tasks = JoinSet::new();
         tasks.spawn(exit_on_signal(Signals::listen()?));
         let upkeep = upkeep.map(|upkeep| tokio::spawn(upkeep.run(heartbeat.subscribe())));
         tasks.spawn(send_heartbeats(heartbeat));
 
-        let (successor, response) =
+        // The agent that takes over is the new version or, if that fails, a fresh process of the old one.
+        let (new_agent, response) =
             live_parts.hand_over_or_fall_back(successor, upkeep.as_ref()).await?;
-        if let Err(error) = systemd::set_main_process(successor.pid) {
+        if let Err(error) = systemd::set_main_process(new_agent.pid) {
             warn!(%error, "failed to notify systemd, which will restart the unit when this process exits");
         }
         live_parts.proxies.stop_accepting();
@@ -136,7 +137,7 @@ impl Predecessor {
 
         // VRRP's notify commands may still be running, so the election stops in the background while connections drain.
         let election = live_parts.election.take().map(|election| tokio::spawn(election.stop()));
-        live_parts.drain(&successor).await;
+        live_parts.drain(&new_agent).await;
         if let Some(election) = election {
             let _ = election.await;
         }
@@ -213,12 +214,12 @@ impl LiveParts {
         failed: Successor,
         upkeep: Option<&JoinHandle<()>>,
     ) -> Result<Successor> {
-        self.end_and_resume_vrrp(failed);
+        self.abandon_successor(failed);
 
-        // A successor must load eBPF programs only if it is told that this agent had them. Lift that demand, because a
-        // slower data plane is better than no agent.
+        // This flag makes the next process fail if it cannot load eBPF programs. Clear it, because a slower data plane
+        // is better than no agent.
         self.has_programs = false;
-        let restarted = self.hand_over_to_own_program(upkeep).await;
+        let restarted = self.hand_over_to_own_executable(upkeep).await;
 
         if restarted.is_err()
             && let Some(election) = self.election.take()
@@ -232,21 +233,21 @@ impl LiveParts {
     /// fails.
     ///
     /// This is the fallback after a failed upgrade: this process has already shut most of itself down, and cannot
-    /// resume. `upkeep` is the task that keeps the data plane alive until the takeover.
-    async fn hand_over_to_own_program(
+    /// become a full agent again. `upkeep` is the task that keeps the data plane alive until the takeover.
+    async fn hand_over_to_own_executable(
         &mut self,
         upkeep: Option<&JoinHandle<()>>,
     ) -> Result<Successor> {
         let successor = Successor::start(Path::new(OWN_PROGRAM))?;
         if let Err(error) = self.hand_over(&successor, upkeep).await {
-            self.end_and_resume_vrrp(successor);
+            self.abandon_successor(successor);
             return Err(error);
         }
         Ok(successor)
     }
 
     /// Ends a new agent that has failed to take over, and resumes speaking VRRP in its place.
-    fn end_and_resume_vrrp(&mut self, failed: Successor) {
+    fn abandon_successor(&mut self, failed: Successor) {
         failed.end();
 
         if let Some(groups) = self.election.as_mut().and_then(|election| election.vrrp()) {
@@ -257,8 +258,9 @@ impl LiveParts {
         }
     }
 
-    /// Keeps serving this process's proxied connections until the last one has ended. Meanwhile it reports their number
-    /// to the new agent, and adopts that agent's health verdicts.
+    /// Keeps serving proxied connections until the last one has ended, both here and in any still older agent from an
+    /// earlier upgrade (`self.draining`). Meanwhile it reports their number to the new agent, and adopts that agent's
+    /// health verdicts.
     ///
     /// Also returns if the new agent exits: stopping the agent ends all its connections.
     async fn drain(&self, successor: &Successor) {
