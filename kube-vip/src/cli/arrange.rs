@@ -9,16 +9,15 @@ use crate::settings::takes_next;
 ///
 /// Flags of `manager` that come before the subcommand are moved to the end. If there is no subcommand, but the flags
 /// are those of kube-keepalived-vip, `keepalived-vip` is inserted.
-pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+pub(super) fn normalise_legacy_args(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut words = words.into_iter();
     let program = words.next();
     let mut arranged: Vec<OsString> = program.into_iter().collect();
 
     let mut leading_flags = Vec::new();
     while let Some(word) = words.next() {
-        // `takes_next` returns `None` unless the word is a flag of `manager`.
         let Some(is_followed_by_value) = word.to_str().and_then(takes_next) else {
-            // The leading flags end here.
+            // This word is no flag of `manager`, so the leading flags end here.
             arranged.push(word);
             break;
         };
@@ -62,7 +61,7 @@ mod tests {
             ),
             ("x", "x"),
         ] {
-            let arranged = arrange(line.split(' ').map(OsString::from));
+            let arranged = normalise_legacy_args(line.split(' ').map(OsString::from));
             let arranged: Vec<_> = arranged.iter().filter_map(|word| word.to_str()).collect();
             assert_eq!(arranged.join(" "), expected);
         }

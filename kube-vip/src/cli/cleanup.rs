@@ -110,6 +110,7 @@ impl Cleanup {
 /// Fails if the environment sets a deadline for this cleanup, and it has passed.
 ///
 /// A Pod of an interrupted `kube-vip uninstall` may start much later, while a new installation's agent restarts.
+/// Without the deadline, it would remove that agent's state.
 fn check_expiry() -> anyhow::Result<()> {
     let Ok(text) = std::env::var(EXPIRY_VARIABLE) else { return Ok(()) };
     let expiry: u64 = text

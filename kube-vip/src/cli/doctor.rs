@@ -103,7 +103,7 @@ impl Doctor {
     /// If no agent is ready, but the environment has settings for one, this process also runs the checks itself.
     fn ask_agents(&self, dir: &Path) -> Vec<Condition> {
         let results = fetch_all_findings(dir, &self.instance.names(dir));
-        // A request to an absent or starting agent fails at once, which leaves time for the local checks.
+        // An absent agent gives `NoAgent`, and one that is starting refuses the request.
         let no_agent_is_ready = results.iter().all(|result| {
             matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)))
         });
@@ -216,6 +216,7 @@ fn unavailable(error: &RequestError) -> Condition {
              settings, pass its flags or -c /etc/kube-vip/config.yaml"
         }
         RequestError::Forbidden(_) => "sudo kube-vip doctor",
+        // The agent has answered, but has rejected the request or failed to run a command.
         RequestError::Refused(_) | RequestError::Order(_) => "read the agent's log",
         RequestError::Broken { .. } => {
             "the agent hangs or is an older version: systemctl restart kube-vip, or delete its Pod"

@@ -232,6 +232,7 @@ impl ClusterFlags {
     /// Records the Kubernetes flags that are set. They have no effect on a plain host, so this only leads to a notice
     /// for each.
     pub(super) fn add_to(&self, overrides: &mut Overrides) {
+        // This key sets nothing in the configuration. Its text goes into the notice.
         let ignored = Key::Nothing("needs `kube-vip manager`; plain hosts use a quorum");
         for (name, text) in [
             ("--kubeConfig", &self.kube_config),

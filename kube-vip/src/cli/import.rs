@@ -72,6 +72,7 @@ impl Environment for ThisHost {
         matches.flatten().filter(|path| path.is_file()).take(MAX_MATCHES).collect()
     }
 
+    /// Resolves `name` to its lowest address. IPv4 sorts before IPv6, and so is preferred.
     fn resolve(&self, name: &str) -> Option<IpAddr> {
         name_service::host_addresses(name).ok()?.into_iter().min()
     }

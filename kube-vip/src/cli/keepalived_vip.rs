@@ -85,6 +85,7 @@ impl GoBoolean for Arg {}
 /// The flags of kube-keepalived-vip that are accepted but have no effect: those of its logging library glog, and
 /// `--release-vips`, because a backup always releases its VIPs.
 fn ignored_flags() -> impl Iterator<Item = Arg> {
+    // `go_boolean` accepts both `--flag` and `--flag=VALUE`, as Go does. Its `()` argument has no meaning.
     let switches =
         ["release-vips", "logtostderr", "alsologtostderr"].map(|name| hidden(name).go_boolean(()));
     let values = ["stderrthreshold", "vmodule", "log_dir", "log_backtrace_at"].map(hidden);
@@ -154,16 +155,19 @@ impl KeepalivedVip {
         })
     }
 
-    /// The flags of `kube-vip manager` that correspond to these.
+    /// Translates these flags of kube-keepalived-vip into those of `kube-vip manager`.
     fn manager_flags(&self) -> settings::Flags {
+        // The peer port is 10100 plus the VRID.
+        let first_peer_port = Peer::DEFAULT_PORT + 100;
         let flags = [
             ("arp", "true".to_owned()),
             ("services", "true".to_owned()),
+            // An empty address turns the metrics endpoint off.
             ("prometheusHTTPServer", String::new()),
             // Several DaemonSets may share a node, each with its own VRID. So the VRID selects the instance and the
             // port.
             ("instanceName", format!("vrid-{}", self.vrid)),
-            ("peerPort", (Peer::DEFAULT_PORT + 100 + u16::from(self.vrid)).to_string()),
+            ("peerPort", (first_peer_port + u16::from(self.vrid)).to_string()),
             ("interface", self.iface.clone().unwrap_or_default()),
             ("k8sConfigPath", self.kubeconfig.clone().unwrap_or_default()),
         ];

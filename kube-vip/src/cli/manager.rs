@@ -72,6 +72,7 @@ pub(super) fn start(
 
 /// Drops unneeded privileges and runs the agent.
 fn run(manager: settings::Manager, options: settings::ManagerOptions) -> anyhow::Result<()> {
+    // Without a bpffs in which to pin eBPF objects, the agent may need `CAP_SYS_ADMIN`.
     let keep_sys_admin = !can_pin();
     privileges::drop_unneeded(keep_sys_admin);
     runtime::run(agent::run_manager_with(manager, options))

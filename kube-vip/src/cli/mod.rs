@@ -112,7 +112,7 @@ pub fn main() -> ExitCode {
 
 /// Parses the command line of `kube-vip`, and runs its subcommand.
 fn run() -> anyhow::Result<()> {
-    match Cli::parse_from(arrange::arrange(std::env::args_os())).command {
+    match Cli::parse_from(arrange::normalise_legacy_args(std::env::args_os())).command {
         Command::Start(command) => command.run(),
         Command::Manager(command) => command.run(),
         Command::Service(command) => command.run(),

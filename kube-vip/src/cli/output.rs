@@ -79,7 +79,7 @@ pub(super) fn print_all_but_last(errors: impl Iterator<Item = anyhow::Error>) ->
     last.unwrap_or_else(|| anyhow::anyhow!("unknown error"))
 }
 
-/// Like [`print_all_but_last`], for invalid settings.
+/// Prints all `problems` of the settings but the last, and returns that one as the error for the caller to report.
 pub(super) fn report_problems(problems: &[Problem]) -> anyhow::Error {
     print_all_but_last(problems.iter().map(|problem| anyhow::anyhow!("{problem}")))
 }

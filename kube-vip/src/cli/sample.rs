@@ -43,18 +43,21 @@ impl Sample {
     /// Prints a sample: a configuration file, converted from another program's with `--from` or built from the flags,
     /// or a manifest.
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        // This command takes no `--config` file, which would make the flags be ignored.
+        // Flags are ignored beside a `--config` file, but this command has none.
         let has_file = false;
         match &self.action {
-            Action::Config { from, kernel, flags } if !from.is_empty() => {
+            Action::Config { from: files_to_convert, kernel: prefers_kernel_forwarding, flags }
+                if !files_to_convert.is_empty() =>
+            {
                 let mut overrides = Overrides::default();
                 flags.add_to(&mut overrides, has_file);
-                import::run(from, &overrides, *kernel)
+                import::run(files_to_convert, &overrides, *prefers_kernel_forwarding)
             }
             Action::Config { flags, .. } if flags.is_empty() => output::print(SAMPLE),
             Action::Config { flags, .. } => {
                 let mut overrides = Overrides::default();
-                flags.clone().or_sample().add_to(&mut overrides, has_file);
+                let flags_with_sample_defaults = flags.clone().or_sample();
+                flags_with_sample_defaults.add_to(&mut overrides, has_file);
                 output::print(overrides.render()?)
             }
             Action::Manifest => {

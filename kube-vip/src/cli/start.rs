@@ -142,15 +142,17 @@ impl Start {
         Some(flags)
     }
 
-    /// Collects the configuration sources. `variable` reads an environment variable.
+    /// Collects the configuration sources: the file's path, and the overrides from flags and environment variables.
+    /// `variable` reads an environment variable.
     fn config_sources(&self, variable: impl Fn(&str) -> Option<String>) -> Origin {
-        let mut given = Overrides::default();
-        self.flags.add_to(&mut given, self.config.is_some());
-        self.monitoring.add_to(&mut given);
-        self.cluster.add_to(&mut given);
-        given.add_variables(variable);
-        given.add("--disableVIP", Key::NoVip, self.disable_vip.as_deref().unwrap_or_default());
-        Origin { file: self.config.clone(), given }
+        let has_file = self.config.is_some();
+        let mut overrides = Overrides::default();
+        self.flags.add_to(&mut overrides, has_file);
+        self.monitoring.add_to(&mut overrides);
+        self.cluster.add_to(&mut overrides);
+        overrides.add_variables(variable);
+        overrides.add("--disableVIP", Key::NoVip, self.disable_vip.as_deref().unwrap_or_default());
+        Origin { file: self.config.clone(), given: overrides }
     }
 }
 
@@ -166,8 +168,8 @@ fn drop_privileges(config: &Config) {
     } else if !config.features.host.has_privileged_commands {
         let keep_sys_admin = !can_pin();
 
-        // Without a helper, commands inherit this process's capabilities. `killall -0` needs `CAP_KILL` to check other
-        // users' processes.
+        // The file may still have ordinary commands, which inherit this process's capabilities. A check such as
+        // `killall -0 haproxy` needs `CAP_KILL` for other users' processes.
         privileges::drop_unneeded_except_kill(keep_sys_admin);
     } else if let Some(socket) = std::env::var_os(helper::SOCKET_VARIABLE) {
         let _ = helper::SOCKET.set(socket.into());

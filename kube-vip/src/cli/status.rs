@@ -118,6 +118,7 @@ impl StatusCommand {
 
     /// Fetches one instance's status, and renders it as tables.
     fn render(&self, dir: &Path, instance: &str, style: Style) -> Result<String, RequestError> {
+        // A `Brief` is a status that may omit some Services and frontends. `Brief::whole` wraps one that omits none.
         let brief = match (self.output, self.service.as_deref()) {
             (Format::Table, None) => status::fetch_brief(dir, instance)?,
             (_, service) => Brief::whole(status::fetch_service(dir, instance, service)?),
@@ -130,12 +131,12 @@ impl StatusCommand {
             warnings = status::fetch_conditions(dir, instance, scope).ok();
         }
 
-        let servers = status::fetch_servers(dir, instance, &brief.status);
+        let backend_servers = status::fetch_servers(dir, instance, &brief.status);
         Ok(status::render_status(
             &brief.status,
             brief.omitted,
             warnings.as_deref(),
-            &servers,
+            &backend_servers,
             style,
         ))
     }
@@ -156,10 +157,14 @@ impl StatusCommand {
 
     /// Fails if the agent's main loop has had no heartbeat for [`STALL_TIMEOUT`]. Succeeds if no agent is listening.
     fn check_liveness(&self) -> anyhow::Result<()> {
-        let silence = status::silence(&crate::linux::run_dir(), self.instance.name_or_default())?
-            .unwrap_or_default();
-        let seconds = silence.as_secs();
-        ensure!(silence < STALL_TIMEOUT, "the agent's main loop has stalled for {seconds} s");
+        let time_since_heartbeat =
+            status::silence(&crate::linux::run_dir(), self.instance.name_or_default())?
+                .unwrap_or_default();
+        let seconds = time_since_heartbeat.as_secs();
+        ensure!(
+            time_since_heartbeat < STALL_TIMEOUT,
+            "the agent's main loop has stalled for {seconds} s"
+        );
         Ok(())
     }
 }

@@ -82,8 +82,9 @@ impl Uninstall {
             .with_context(|| format!("failed to uninstall {namespace}/{daemonset}"))
     }
 
-    /// Removes the DaemonSet, or what an earlier one has left, and reports the nodes that were not cleaned. Before
-    /// that, it warns of any other DaemonSet that an interrupted uninstallation has damaged.
+    /// Removes the DaemonSet or, if it is already deleted, what its agents have left on the nodes. Reports the nodes
+    /// that were not cleaned. Before that, it warns of any other DaemonSet that an interrupted uninstallation has
+    /// damaged.
     async fn uninstall(&self) -> Result<()> {
         let Self { namespace, daemonset, .. } = self;
         let cluster = Cluster::connect().await?;
@@ -93,7 +94,8 @@ impl Uninstall {
             && self.is_helm_pre_delete_hook()
         {
             // Older versions of the Helm chart give their hook too few permissions. Failing would block `helm
-            // uninstall`, so only warn. The error's text ends with the advice to run this command.
+            // uninstall`, so only warn. The error's text ends with "repeat the command", and the warning continues that
+            // sentence.
             output::warning(&format!("{error} outside Helm, to clean up the nodes"));
             return Ok(());
         }
@@ -199,8 +201,8 @@ impl Uninstall {
         let removal = Removal::begin(cluster, &targets).await?;
         let failures = self.clean(removal, &targets).await?;
 
-        // The name may be mistyped. That is only a warning, because it looks like a repeated command, which must
-        // succeed.
+        // The name may be mistyped, but the user may also be repeating the command. A repetition must succeed, so only
+        // warn.
         for other in DaemonSet::installed(cluster).await? {
             output::warning(&format!(
                 "there was no DaemonSet {daemonset}, and another one is still installed; if you \

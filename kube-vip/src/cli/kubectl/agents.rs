@@ -262,6 +262,7 @@ fn sample(agents: Vec<Agent>) -> Vec<Agent> {
             others.push(agent);
         }
     }
+    // A label is `NODE/POD`.
     others.sort_by(|a, b| a.label.cmp(&b.label));
 
     let free_places = MAX_AGENTS - chosen.len();

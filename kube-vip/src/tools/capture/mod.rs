@@ -67,18 +67,19 @@ impl<'a> Decoded<'a> {
     /// Describes what the data plane did with a captured packet: dropped, delivered or forwarded it, how it rewrote it,
     /// and which counters it raised.
     pub(crate) fn verdict(&self) -> String {
-        let [before, after] = &self.frames;
-        let [_, rewritten_frame] = &self.packet.frames;
+        // The frame before and after rewriting is available both decoded and raw.
+        let [decoded_before, decoded_after] = &self.frames;
+        let [_, raw_after] = &self.packet.frames;
         // An Ethernet frame starts with its destination MAC address.
-        let next_hop = Mac(rewritten_frame.bytes.first_chunk().copied().unwrap_or_default());
+        let next_hop = Mac(raw_after.bytes.first_chunk().copied().unwrap_or_default());
 
         let mut words = vec![match self.packet.action {
             XDP_DROP => "dropped".to_owned(),
             XDP_PASS => "delivered".to_owned(),
             _ => format!("sent to {next_hop}"),
         }];
-        if self.packet.action != XDP_DROP && before.text != after.text {
-            words.push(format!("as {}", after.text));
+        if self.packet.action != XDP_DROP && decoded_before.text != decoded_after.text {
+            words.push(format!("as {}", decoded_after.text));
         }
 
         for reason in Reason::ALL.iter().filter(|reason| self.has_counted(**reason)) {

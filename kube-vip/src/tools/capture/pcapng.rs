@@ -14,10 +14,17 @@ const LINKTYPE_ETHERNET: u32 = 1;
 const OPT_COMMENT: u16 = 1;
 const OPT_END: u32 = 0;
 
-/// A section of unknown length with one interface.
+/// Encodes the start of a pcapng file: the header of a section of unknown length, and one Ethernet interface.
 pub(crate) fn header() -> Vec<u8> {
-    let section = block(SECTION_HEADER, &[BYTE_ORDER_MAGIC, VERSION_1_0, u32::MAX, u32::MAX], &[]);
-    [section, block(INTERFACE_DESCRIPTION, &[LINKTYPE_ETHERNET, SNAP_LENGTH as u32], &[])].concat()
+    /// Each half of the 64-bit section length -1, which means "unknown".
+    const UNKNOWN_LENGTH: u32 = u32::MAX;
+    const NO_OPTIONS: &[u8] = &[];
+
+    let section_fields = [BYTE_ORDER_MAGIC, VERSION_1_0, UNKNOWN_LENGTH, UNKNOWN_LENGTH];
+    let interface_fields = [LINKTYPE_ETHERNET, SNAP_LENGTH as u32];
+    let section = block(SECTION_HEADER, &section_fields, NO_OPTIONS);
+    let interface = block(INTERFACE_DESCRIPTION, &interface_fields, NO_OPTIONS);
+    [section, interface].concat()
 }
 
 /// An enhanced packet block with a comment. `time` is since the Unix epoch.

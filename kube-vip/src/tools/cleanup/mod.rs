@@ -42,7 +42,7 @@ impl Cleaned {
     }
 }
 
-/// Lists the instances that have state on this host, including those of older versions.
+/// Lists the instances that have left eBPF objects or files behind on this host, including those of older versions.
 pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let mut names = dataplane::left_instances().context("failed to list pinned eBPF objects")?;
     names.extend(status::left_instances(run_dir).context("failed to list sockets and locks")?);
@@ -98,7 +98,8 @@ fn lock_stopped_instance(run_dir: &Path, instance: &str) -> anyhow::Result<Insta
     let lock = InstanceLock::acquire(run_dir, instance).map_err(|error| match error {
         LockError::InstanceTaken { holder, .. } => {
             // Prefer the PID that the eBPF maps show. Older agents wrote their container's PID into the lock file.
-            let pid_from_maps = dataplane::living(instance).and_then(|agent| agent.pid);
+            let running_agent = dataplane::living(instance);
+            let pid_from_maps = running_agent.and_then(|agent| agent.pid);
             Running::new(instance, pid_from_maps.or(holder.pid)).into()
         }
         other => anyhow::Error::from(other),
@@ -139,12 +140,14 @@ async fn remove_features(instance: &str, links: &Links, cleaned: &mut Cleaned) {
 /// Removes the instance's nftables rules, and records the results in `cleaned`.
 fn remove_rules(instance: &str, cleaned: &mut Cleaned) {
     cleaned.record("nftables rules", dataplane::remove_rules(instance));
+    // These tables apply DNAT to the packets for which the eBPF programs have only chosen a backend.
     cleaned
         .record("nftables rules for delivery", dataplane::DeliveryTables::new(instance).remove());
 }
 
 /// Removes the instance's sockets, locks and saved state from `run_dir`, and records each result in `cleaned`.
 fn remove_files(run_dir: &Path, instance: &str, cleaned: &mut Cleaned) -> anyhow::Result<()> {
+    // Remove the leftover sockets and locks. Each has a result of its own, so this fails only if listing them does.
     let mut results =
         status::remove_left(run_dir, instance).context("failed to list sockets and locks")?;
     for (path, result) in state_file::remove_all(run_dir, instance) {

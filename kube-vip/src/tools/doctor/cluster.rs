@@ -87,8 +87,9 @@ fn is_lease_left_to_other_balancer(manager: &Manager, config: &Config) -> bool {
 }
 
 /// Whether the agents write the statuses of Services, and do not share that work with MetalLB.
-fn should_be_only_status_writer(services: &Services) -> bool {
-    services.writes && services.metallb.is_none()
+fn should_be_only_status_writer(settings: &Services) -> bool {
+    let writes_statuses = settings.writes;
+    writes_statuses && settings.metallb.is_none()
 }
 
 /// The finding for an API server that cannot be reached, with the likeliest remedy. `is_running` tells whether the
@@ -212,7 +213,8 @@ async fn other_status_writers(
     Ok(found)
 }
 
-/// Whether the agent leaves the Service `NAMESPACE/NAME` to another load balancer, and says so itself.
+/// Whether the Service `NAMESPACE/NAME` has a condition which says that kube-vip leaves it to another load balancer, or
+/// is still checking whether to.
 fn is_left_to_other_balancer(config: &Config, service: &str) -> bool {
     let Some((namespace, name)) = service.split_once('/') else { return false };
     config.services.get(&Name::new(namespace, name)).is_some_and(|service| service.is_left())
@@ -221,7 +223,8 @@ fn is_left_to_other_balancer(config: &Config, service: &str) -> bool {
 /// Connects to the API server, and verifies within [`API_TIMEOUT`] that it answers.
 pub(in crate::tools) async fn client(access: &Access) -> Result<Client> {
     let attempt = async {
-        let client = access.client(access.look().await?)?;
+        let kubeconfig = access.look().await?;
+        let client = access.client(kubeconfig)?;
         client.apiserver_version().await?;
         Ok(client)
     };
@@ -232,7 +235,8 @@ pub(in crate::tools) async fn client(access: &Access) -> Result<Client> {
 /// share. `None` if the election uses no such Lease.
 fn main_lease(manager: &Manager) -> Result<Option<LeaseName>> {
     if let Some(control_plane) = &manager.control_plane {
-        if control_plane.elected && control_plane.agreement == ElectionBackend::Lease {
+        let election_backend = &control_plane.agreement;
+        if control_plane.elected && *election_backend == ElectionBackend::Lease {
             return lease_name(&control_plane.lease).map(Some);
         }
     } else if let Some(services) = &manager.services {
@@ -330,8 +334,8 @@ fn require(
 
 /// Checks that the local API server's certificate is valid for each VIP and its DNS names.
 ///
-/// The findings become errors if it is valid for none of them, and has no other DNS name by which clients could reach
-/// the VIP.
+/// If it is valid for none of them, the findings become errors. The exception is a certificate with a custom DNS name,
+/// by which clients may reach the VIP.
 pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Vec<Condition>> {
     let Some(control_plane) = &manager.control_plane else { return Ok(Vec::new()) };
     let own_address =
@@ -349,6 +353,8 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
     let mut has_custom_name = false;
     for name in &names {
         if let Some(error) = name_error(&connector, server, name).await? {
+            // The error lists the certificate's names. Those that installers add, such as the node's name, are not
+            // custom.
             has_custom_name |= may_have_custom_dns_name(&error, &config.local_peer.id);
             found.push(mismatch(server, name));
         }

@@ -169,7 +169,8 @@ impl Examination {
         Ok(Self { inputs, verdicts, ports, direct_probes, vip_answers })
     }
 
-    /// Probes the addresses and ports of one Service or load balancer. Also returns other hosts that answer for them.
+    /// Probes the addresses and ports of one Service or load balancer. Also returns a condition for each other host
+    /// that answers for those addresses. `subject` describes this host, and `running` its running agent.
     pub(crate) async fn of(
         subject: &Subject,
         running: &Running,
@@ -336,13 +337,12 @@ impl Examination {
             }
         }
 
-        // The reply is the last step, so its index is also the number of the other steps. Replies are never traced for
-        // UDP, so that is not worth mentioning.
-        let traceable_steps = if port.is_udp() { REPLY_STEP } else { HOST_STEPS.len() };
+        // For UDP, only the steps before the reply can be traced. A backend that has passed those is not "untraced".
+        let end_of_traceable_steps = if port.is_udp() { REPLY_STEP } else { HOST_STEPS.len() };
         if let Some(finding) = self.finding(port, backend.address) {
             // A backend that has passed every step can still have a finding, which goes under the last step.
             results.add_finding(stopped_at.min(REPLY_STEP), finding);
-        } else if stopped_at < traceable_steps {
+        } else if stopped_at < end_of_traceable_steps {
             results.untraced.push(label);
         }
     }
@@ -452,8 +452,8 @@ impl Probers {
                 }
 
                 // The responsible host is either this one, whose agent probes the backend anyway, or has no agent to
-                // ask. In the latter case this host connects to the backend, unless that is only a placeholder for NAT
-                // rules.
+                // ask. In the latter case this host connects to the backend. But a port that is left to kube-proxy or
+                // nftables has only a dummy backend, with `Route::Proxy`, and nothing to connect to.
                 let is_on_other_host = prober != inputs.host();
                 let stands_for_nat_rules = backend.route == Route::Proxy;
                 if is_on_other_host && !stands_for_nat_rules {
@@ -558,13 +558,15 @@ fn first_step_not_passed(port: Port, backend: &Backend, verdict: &Verdict) -> us
     let stands_for_nat_rules = backend.route == Route::Proxy;
 
     match verdict {
-        // The backend listens, but the probe has not shown that the firewall admits clients.
+        // The backend listens, but the probe has not shown that the firewall admits clients. In the last two cases, the
+        // firewall has stopped the probe, although it may admit real clients.
         Verdict::Listens | Verdict::AllowList(_) | Verdict::MayBlockProxy(_) => FIREWALL_STEP,
         // Replies are not traced for UDP or through NAT rules.
         Verdict::Works if port.is_udp() || stands_for_nat_rules => REPLY_STEP,
         Verdict::OnLinkOnly(_) if port.is_udp() => REPLY_STEP,
-        // `OnLinkOnly` passes too, since replies do reach the clients on the link.
+        // Otherwise the reply was traced. It passes even if it reaches only the clients on the link.
         Verdict::Works | Verdict::OnLinkOnly(_) => all_passed,
+        // Something has stopped the probe, and `fault` says where.
         Verdict::Restricted(fault) | Verdict::NeedsProxy(fault) | Verdict::Fails(fault) => {
             step_of_fault(fault)
         }
@@ -632,6 +634,7 @@ fn no_backend(inputs: &Inputs, port: Port) -> Option<Condition> {
     Some(Code::NoBackend.condition(port, evidence, "add one that is not drained"))
 }
 
+/// Whether any backend of `frontend` has a positive weight. One that is not ready, such as a terminating Pod, has 0.
 fn has_ready_backend(frontend: &Frontend) -> bool {
     frontend.served_by().values().any(|backend| backend.weight > 0)
 }

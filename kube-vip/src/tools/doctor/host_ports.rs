@@ -107,5 +107,7 @@ fn server_ports(config: &Config, listeners: &BTreeSet<SocketAddr>, vip: IpAddr) 
 
 /// Whether a socket that is bound to `bound` accepts connections to `vip`.
 fn accepts_connections_to(bound: IpAddr, vip: IpAddr) -> bool {
-    bound == vip || (bound.is_unspecified() && (vip.is_ipv4() || bound.is_ipv6()))
+    // The wildcard `0.0.0.0` covers only IPv4, while `::` is taken to cover both IP versions.
+    let covers_ip_version = vip.is_ipv4() || bound.is_ipv6();
+    bound == vip || (bound.is_unspecified() && covers_ip_version)
 }

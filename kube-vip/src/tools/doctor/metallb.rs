@@ -27,14 +27,18 @@ pub(in crate::tools) async fn check(
 
     // A running agent already reports the differences in its status.
     if !is_running {
-        findings.extend(differences(&client, namespace, access).await?);
+        findings.extend(find_problems(&client, namespace, access).await?);
     }
     Ok(findings)
 }
 
 /// Reads MetalLB's objects in `namespace` as the agent would. Returns a finding for each problem that kube-vip has with
 /// them, and for each node address in a pool.
-async fn differences(client: &Client, namespace: &str, access: &Access) -> Result<Vec<Condition>> {
+async fn find_problems(
+    client: &Client,
+    namespace: &str,
+    access: &Access,
+) -> Result<Vec<Condition>> {
     let nodes = list(client, "/api/v1/nodes", Query::All).await?;
 
     // The "policy" is the set of address pools and their rules. Wait for its first version.
@@ -47,7 +51,7 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
         for problem in &policy.problems {
             findings.push(Condition::from(problem).under(Topic::OtherBalancer));
         }
-        findings.extend(nodes.iter().flat_map(|node| node_addresses(policy, node)));
+        findings.extend(nodes.iter().flat_map(|node| node_address_findings(policy, node)));
     }
     Ok(findings)
 }
@@ -56,7 +60,7 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
 ///
 /// MetalLB gives such an address to a Service, but kube-vip does so only from a pool that is declared to hold node
 /// addresses. The Service would thus lose its address in a migration.
-fn node_addresses(policy: &Policy, node: &Value) -> Vec<Condition> {
+fn node_address_findings(policy: &Policy, node: &Value) -> Vec<Condition> {
     let mut findings = Vec::new();
     for entry in items(&node["status"]["addresses"]) {
         let Ok(address) = text(&entry["address"]).parse::<IpAddr>() else { continue };

@@ -92,6 +92,8 @@ fn host_checks(subject: &Arc<Subject>) -> Vec<(Topic, Check<'_>)> {
         checks.push((Topic::Backend, connection::check(subject, running).boxed()));
         checks.push((Topic::Firewall, on_blocking_thread(subject, host_ports::check)));
     } else {
+        // No agent runs yet. Check that the kernel accepts the eBPF programs, and look for firewall rules that balanced
+        // traffic would bypass.
         let programs = on_blocking_thread(subject, |subject| {
             Ok(Vec::from_iter(installation::programs(subject)))
         });

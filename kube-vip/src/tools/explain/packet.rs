@@ -82,9 +82,10 @@ impl Packet {
         Flow { client: self.client, vip: self.destination, protocol }
     }
 
-    /// The packet type, for display. `goes_on` is set if the packet continues a connection instead of opening one.
+    /// The packet type, for display.
     pub fn name(&self) -> &'static str {
-        match (self.protocol, self.goes_on) {
+        let is_established = self.goes_on;
+        match (self.protocol, is_established) {
             (Protocol::Tcp, false) => "a SYN",
             (Protocol::Tcp, true) => "an ACK",
             (Protocol::Udp, _) => "a datagram",
@@ -163,10 +164,11 @@ impl Packet {
         const DATA: u8 = 0;
         const INIT: u8 = 1;
 
+        let is_established = self.goes_on;
         let mut header = self.port_fields();
         header.put_u32(0); // Verification tag
         header.put_u32(0); // Checksum
-        header.put_u8(if self.goes_on { DATA } else { INIT });
+        header.put_u8(if is_established { DATA } else { INIT });
         header.put_u8(0); // Chunk flags
         header.put_u16(4); // Chunk length
         header

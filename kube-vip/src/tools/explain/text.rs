@@ -87,11 +87,11 @@ impl Explanation {
     fn slot(&self) -> Option<String> {
         let frontend = self.frontend.as_ref()?;
 
-        // Only a VIP has an owner. At one of the host's own addresses, a real server may listen on the frontend's
-        // address.
+        // The destination is either a VIP, which has an owner, or one of the host's own addresses.
         let is_vip = self.owner.is_some();
         let target = match &frontend.backend {
-            // A port that is left to kube-proxy has its own address as the backend.
+            // A port that is left to kube-proxy has its own address as the backend. That holds only for a VIP: on a
+            // host's address, a real server may listen there.
             Some(Backend { address, .. }) if is_vip && *address == self.destination => {
                 "this node's service proxy; `kube-vip status` shows why".to_owned()
             }
@@ -155,11 +155,13 @@ impl Explanation {
     /// The text of the `next hop` line: what the other host will do with a packet that this host forwards. `None` if
     /// the packet is not forwarded, or its backend is unknown.
     fn describe_next_host(&self) -> Option<String> {
-        let Decision::Forwarded { host, .. } = &self.way else { return None };
+        let decision = &self.way;
+        let Decision::Forwarded { host, .. } = decision else { return None };
         let host = host.as_deref().unwrap_or("that host");
 
-        // The counters show if the packet goes to another host than that of its slot's backend.
-        if self.counters.contains(&Reason::StrayLed) {
+        // A packet normally goes to the backend that its hash selects. Two counters mark the exceptions.
+        let is_reported_by_peer = self.counters.contains(&Reason::StrayLed);
+        if is_reported_by_peer {
             return Some(format!("{host} has reported this connection and delivers the packet"));
         }
         if self.counters.contains(&Reason::SecondChance) {
@@ -193,7 +195,8 @@ impl Explanation {
                 // The reply is direct if the packet goes to the backend's own host, and no NAT is involved. Otherwise
                 // the other host decides, which is not known here.
                 let backend = self.frontend.as_ref()?.backend.as_ref()?;
-                let is_direct = backend.host == *host && backend.way != Some(BackendPath::Nat);
+                let is_reached_by_nat = backend.way == Some(BackendPath::Nat);
+                let is_direct = backend.host == *host && !is_reached_by_nat;
                 is_direct.then(|| format!("sent directly to the client (DSR) from {vip}"))
             }
             _ => None,

@@ -183,13 +183,13 @@ fn shared_resource(own: &Manager, daemon_set: &str, container: &Value) -> Option
     let other = agent_settings(container)?;
 
     // Go kube-vip, the older implementation, has no instance name or peer port. Only its metrics port can conflict.
-    let is_go_kube_vip = !is_own_manifest(container);
+    let is_rust_kube_vip = is_own_manifest(container);
     let own_metrics_port = own.prometheus_server.map(|address| address.port());
     let other_metrics_port = other.prometheus_server.map(|address| address.port());
 
-    let resource = if !is_go_kube_vip && other.instance == own.instance {
+    let resource = if is_rust_kube_vip && other.instance == own.instance {
         format!("the instance {}", own.instance)
-    } else if !is_go_kube_vip && other.peer_port == own.peer_port {
+    } else if is_rust_kube_vip && other.peer_port == own.peer_port {
         format!("port {}", own.peer_port)
     } else if let Some(port) = own_metrics_port
         && other_metrics_port == Some(port)

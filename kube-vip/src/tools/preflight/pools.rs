@@ -135,6 +135,7 @@ fn config_map_names<'a>(subject: &'a Subject<'_>) -> BTreeSet<&'a str> {
     let mut names = BTreeSet::from(["kubevip"]);
     for daemon_set in &subject.daemon_sets {
         for container in items(&daemon_set["spec"]["template"]["spec"]["containers"]) {
+            // Look for an environment variable of this name, and then for a flag.
             names.extend(setting(container, "KUBEVIP_CONFIG_MAP", "KUBEVIP_CONFIG_MAP"));
         }
     }

@@ -35,21 +35,21 @@ pub(super) async fn check(
     let served_names = services_to_serve(subject, prediction);
 
     // Find out which Services the agents would refuse, and which addresses belong to nodes or the control plane.
-    let admitted =
+    let validated =
         preview_admission(server, &proposal.manager, nodes, &prediction.services, policy).await;
 
     // Simulate the address allocator. If the agents use MetalLB's pools, all Services keep their addresses instead.
     let allocation = if subject.service_settings.metallb.is_some() {
         Preview::default()
     } else {
-        preview(&subject.services, &served_names, policy, &admitted.reserved)
+        preview(&subject.services, &served_names, policy, &validated.reserved)
     };
 
     // Parse the raw Service objects, so that those which the agents would leave are listed too.
     for (name, service) in survey::services(&subject.services).iter() {
         let (action, reason) = match reason_to_leave(subject, prediction, name) {
             Some(reason) => (ServiceAction::Leave, reason),
-            None => serve_or_refuse(name, service, &admitted, &allocation),
+            None => serve_or_refuse(name, service, &validated, &allocation),
         };
 
         if let Some(new_addresses) = allocation.addresses.get(name)
@@ -62,7 +62,7 @@ pub(super) async fn check(
         report.services.push(report::Service { name: name.to_string(), addresses, action, reason });
     }
 
-    for address in admitted.reserved {
+    for address in validated.reserved {
         super::pools::check_reserved(policy, address, report);
     }
     check_network_policies(subject, prediction, &served_names, report).await
@@ -92,6 +92,7 @@ fn reason_to_leave(
     if let Some(condition) = balancers::condition(service) {
         // Another load balancer serves this Service. The condition's text has the form "cause; remedy".
         let cause = condition.text.split(';').next()?;
+        // With a requested takeover, kube-vip serves it once the other load balancer is removed.
         if subject.proposal.options.takeover == Takeover::Requested {
             return Some(format!("{cause}, and is taken over once that is removed"));
         }
@@ -117,11 +118,11 @@ fn reason_to_leave(
 }
 
 /// Decides whether the agents would serve or refuse a Service that is theirs, and says at which address or why not.
-/// `admitted` has the Services that fail validation, and `allocation` the simulated allocation from the pools.
+/// `validated` has the reasons why Services are invalid, and `allocation` the simulated allocation from the pools.
 fn serve_or_refuse(
     name: &Name,
     service: &Service,
-    admitted: &Admitted,
+    validated: &Admitted,
     allocation: &Preview,
 ) -> (ServiceAction, String) {
     let requests_address = service.has_own_addresses() || service.address.is_some();
@@ -129,7 +130,7 @@ fn serve_or_refuse(
         return (ServiceAction::Serve, format!("at {}", join(addresses)));
     }
 
-    if let Some(refusal) = admitted.refusals.get(name) {
+    if let Some(refusal) = validated.refusals.get(name) {
         return (ServiceAction::Refuse, refusal.clone());
     }
     if requests_address {
@@ -162,7 +163,7 @@ fn address_change(name: &Name, service: &Service, new: &[IpAddr]) -> Option<Cond
     ))
 }
 
-/// Reports the NetworkPolicies that would block clients once the Pods see their addresses.
+/// Reports the NetworkPolicies that would block clients once the Pods see the clients' own addresses.
 ///
 /// That is an error if it would break a Service that works now: another load balancer serves it, and kube-vip would
 /// take it over. Otherwise it is a warning. `served_names` are the Services that kube-vip would serve from the start.
@@ -205,8 +206,8 @@ async fn check_network_policies(
     Ok(())
 }
 
-/// Whether a Service's Pods would see their clients' addresses, because kube-vip would balance it, now or after a
-/// takeover. `object` is the Service as JSON, and `service` its parsed form.
+/// Whether kube-vip would balance a Service, now or after a takeover. It preserves source addresses, so the Pods would
+/// then see their clients' own addresses. `object` is the Service as JSON, and `service` its parsed form.
 fn would_expose_client_addresses(subject: &Subject<'_>, object: &Value, service: &Service) -> bool {
     let is_ignored = boolean(text(&object["metadata"]["annotations"]["kube-vip.io/ignore"]));
     let announces_only = service.annotations.get("announce-only").and_then(boolean);
