@@ -26,9 +26,9 @@ const FLOOD_PER_SECOND: u64 = 100;
 pub(super) enum Behaviour {
     Answers,
     Refuses,
-    Ignores,
+    IgnoresClients,
     /// It has refused a client, but the eBPF programs have dropped the reset, so that the client retries.
-    RefusalWithheld,
+    ResetDropped,
 }
 
 /// The handshakes that have failed since a backend last completed one.
@@ -37,10 +37,10 @@ struct FailureStreak {
     refused: u64,
     unanswered: u64,
     /// The SYNs that were retransmitted in the intervals whose handshakes have failed.
-    retried: u64,
+    timed_out_retries: u64,
     incomplete: u64,
     /// All SYNs that were sent again since the first failure, answered or not.
-    repeated_syns: u64,
+    all_retries: u64,
     /// The SYNs of the last second that have neither an answer nor timed out.
     pending_syns: u64,
     first_failure: Instant,
@@ -48,18 +48,14 @@ struct FailureStreak {
 }
 
 impl FailureStreak {
-    /// Starts an empty count of a backend's failed handshakes.
-    ///
-    /// A handshake is `unanswered` if its SYN gets no response, and `incomplete` if the final ACK is missing.
-    /// `pending_syns` may still get a response. `repeated_syns` counts all retransmitted SYNs, and `retried` only those
-    /// of the sampling intervals that have timed out.
+    /// Starts counting a run of failed handshakes, whose first failure is at `now`.
     fn new(now: Instant) -> Self {
         Self {
             refused: 0,
             unanswered: 0,
-            retried: 0,
+            timed_out_retries: 0,
             incomplete: 0,
-            repeated_syns: 0,
+            all_retries: 0,
             pending_syns: 0,
             first_failure: now,
             latest_failure: now,
@@ -81,23 +77,24 @@ impl FailureStreak {
     /// Classifies the failed handshakes for a report, or returns `None` if there are too few of each kind.
     ///
     /// Unanswered handshakes take precedence over refused ones, and those over incomplete ones.
-    fn traffic(self) -> Option<Traffic> {
-        if let Some(amount) = amount_of(self.unanswered) {
-            // When a SYN flood begins, few of its SYNs have timed out yet. Only the pending ones reveal its rate.
+    fn classify(self) -> Option<Traffic> {
+        if let Some(amount) = reportable_amount(self.unanswered) {
+            // When a SYN flood begins, few of its SYNs have timed out yet. `pending_syns` covers the last second, so it
+            // reveals the rate.
             let is_flood_starting = self.pending_syns > FLOOD_PER_SECOND;
-            let has_real_clients =
-                !is_flood_starting && self.comes_from_real_clients(self.unanswered, self.retried);
+            let has_real_clients = !is_flood_starting
+                && self.comes_from_real_clients(self.unanswered, self.timed_out_retries);
             return Some(Traffic::Unanswered { amount, has_real_clients });
         }
-        if amount_of(self.refused).is_some() {
+        if reportable_amount(self.refused).is_some() {
             return Some(Traffic::Refused);
         }
-        amount_of(self.incomplete).map(Traffic::Incomplete)
+        reportable_amount(self.incomplete).map(Traffic::Incomplete)
     }
 }
 
 /// `None` if the failures are too few to report.
-fn amount_of(failures: u64) -> Option<Amount> {
+fn reportable_amount(failures: u64) -> Option<Amount> {
     match failures {
         0..3 => None,
         3..10 => Some(Amount::Few),
@@ -106,24 +103,24 @@ fn amount_of(failures: u64) -> Option<Amount> {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Sums {
+struct RunningSums {
     opened: u64,
     answered: u64,
     completed: u64,
     refused: u64,
     retried: u64,
-    withheld: u64,
+    dropped_resets: u64,
 }
 
-impl Sums {
+impl RunningSums {
     /// Adds the increase of each counter from `old` to `new`.
-    fn add(&mut self, old: Handshakes, new: Handshakes) {
+    fn add_increase(&mut self, old: Handshakes, new: Handshakes) {
         self.opened += delta(old.opened, new.opened);
         self.answered += delta(old.answered, new.answered);
         self.completed += delta(old.completed, new.completed);
         self.refused += delta(old.refused, new.refused);
         self.retried += delta(old.retried, new.retried);
-        self.withheld += delta(old.withheld, new.withheld);
+        self.dropped_resets += delta(old.withheld, new.withheld);
     }
 
     /// The SYNs that got a SYN-ACK or were refused.
@@ -135,7 +132,7 @@ impl Sums {
 #[derive(Default)]
 struct History {
     /// The running sums at the end of each recent interval, the newest first.
-    snapshots: [Sums; TIMEOUT_INTERVALS + 1],
+    snapshots: [RunningSums; TIMEOUT_INTERVALS + 1],
     totals: HandshakeStatus,
     streak: Option<FailureStreak>,
     /// Both are forgotten after [`MEMORY`].
@@ -233,12 +230,12 @@ impl Counts {
         self.backends.get(backend).map(|history| history.totals)
     }
 
-    /// Returns how a backend's real clients have fared lately: how their handshakes have failed, or `Accepted` if all
-    /// have succeeded. Returns `None` if there were no clients, or the results are mixed.
+    /// Returns the outcome of a backend's recent handshakes with real clients: the kind of failure, or `Accepted` if
+    /// all have succeeded. Returns `None` if there were no clients, or the results are mixed.
     pub(super) fn traffic(&self, backend: &TransportAddr) -> Option<Traffic> {
         let History { streak, last_success, last_failure, .. } = self.backends.get(backend)?;
-        if let Some(failures) = streak.and_then(FailureStreak::traffic) {
-            return Some(failures);
+        if let Some(failure_kind) = streak.and_then(FailureStreak::classify) {
+            return Some(failure_kind);
         }
 
         let is_flawless = last_success.is_some() && last_failure.is_none();
@@ -253,9 +250,9 @@ impl Counts {
         let Some(streak) = self.backends.get(backend).and_then(|history| history.streak) else {
             return false;
         };
-        let are_handshakes_incomplete = matches!(streak.traffic(), Some(Traffic::Incomplete(_)));
+        let are_handshakes_incomplete = matches!(streak.classify(), Some(Traffic::Incomplete(_)));
         are_handshakes_incomplete
-            && streak.comes_from_real_clients(streak.incomplete, streak.repeated_syns)
+            && streak.comes_from_real_clients(streak.incomplete, streak.all_retries)
     }
 
     /// Whether a UDP backend has had several clients lately, and replied to none.
@@ -315,9 +312,11 @@ fn have_counters_restarted(old: &Handshakes, new: &Handshakes) -> bool {
     new.opened.wrapping_sub(old.opened).cast_signed() < 0
 }
 
-/// The increase of a counter, which wraps. A decrease means that someone has deleted the entry.
+/// Returns the increase of a counter that wraps around. Returns 0 if it has decreased, which means that someone has
+/// deleted its map entry.
 fn delta(old: u32, new: u32) -> u64 {
-    u64::try_from(new.wrapping_sub(old).cast_signed()).unwrap_or(0)
+    let signed_change = new.wrapping_sub(old).cast_signed();
+    u64::try_from(signed_change).unwrap_or(0)
 }
 
 impl History {
@@ -327,13 +326,13 @@ impl History {
     /// handshakes.
     fn add_interval(&mut self, old: Handshakes, new: Handshakes, protocol: Protocol, now: Instant) {
         let totals_before = self.totals;
-        // The window of snapshots spans one handshake timeout, so its oldest interval times out in this call. Read it
-        // before `push_snapshot` drops it.
+        // The handshakes of the oldest recorded interval time out in this call. Read its count before `push_snapshot`
+        // drops it.
         let timed_out_retries = self.retries_of_oldest_interval();
 
         let running_sums = self.push_snapshot(old, new);
         self.totals.refused = running_sums.refused;
-        self.totals.withheld = running_sums.withheld;
+        self.totals.withheld = running_sums.dropped_resets;
 
         if protocol == Protocol::Udp {
             // No UDP flow counts as unanswered or incomplete, since many protocols have no reply or no second request.
@@ -347,7 +346,7 @@ impl History {
 
         self.update_tcp_totals();
         self.record_failures(totals_before, timed_out_retries, now);
-        self.count_pending_and_repeated_syns(delta(old.retried, new.retried));
+        self.update_streak_syn_counts(delta(old.retried, new.retried));
         if self.totals.accepted > totals_before.accepted {
             self.last_success = self.last_success.max(Some(now));
         }
@@ -357,29 +356,33 @@ impl History {
 
     /// The SYNs that were retransmitted in the oldest interval of the window, whose handshakes are about to time out.
     fn retries_of_oldest_interval(&self) -> u64 {
+        // The snapshots are running sums, ordered from newest to oldest.
         let [.., interval_end, interval_start] = self.snapshots;
         interval_end.retried - interval_start.retried
     }
 
-    /// Slides the window of snapshots by one interval, in which the counters went from `old` to `new`. Returns the
-    /// newest snapshot.
-    fn push_snapshot(&mut self, old: Handshakes, new: Handshakes) -> Sums {
-        // This drops the oldest snapshot, and leaves a copy of the newest one at the front.
+    /// Records a snapshot of the running sums, after an interval in which the counters went from `old` to `new`.
+    /// Returns that snapshot.
+    fn push_snapshot(&mut self, old: Handshakes, new: Handshakes) -> RunningSums {
+        // Shift all snapshots but the oldest back by one. That leaves a copy of the newest one at the front.
         self.snapshots.copy_within(..TIMEOUT_INTERVALS, 1);
 
         let [newest, ..] = &mut self.snapshots;
-        newest.add(old, new);
+        newest.add_increase(old, new);
         *newest
     }
 
-    /// If there is a run of failed handshakes, updates its number of pending SYNs, and adds the `retransmitted` ones.
-    fn count_pending_and_repeated_syns(&mut self, retransmitted: u64) {
+    /// Updates the SYN counts of the current streak of failed handshakes, if there is one. `new_retries` is the number
+    /// of SYNs that were retransmitted in the last interval.
+    fn update_streak_syn_counts(&mut self, new_retries: u64) {
         let Some(streak) = &mut self.streak else { return };
+        // A SYN is pending until it gets a response, which the newest snapshot counts, or times out, which `totals`
+        // counts.
         let [current, ..] = self.snapshots;
 
         let settled_syns = current.responses() + self.totals.unanswered;
         streak.pending_syns = current.opened.saturating_sub(settled_syns);
-        streak.repeated_syns += retransmitted;
+        streak.all_retries += new_retries;
     }
 
     /// Updates the totals of accepted TCP handshakes, and of those that have timed out: without a response to the SYN
@@ -409,12 +412,19 @@ impl History {
         totals.incomplete = totals.incomplete.max(incomplete);
     }
 
-    /// Adds the handshakes that have failed since the totals were `before` to the streak, which is the current run of
-    /// failures. `retried` is the number of SYNs that were retransmitted in the interval that has just timed out.
-    fn record_failures(&mut self, before: HandshakeStatus, retried: u64, now: Instant) {
-        let newly_unanswered = self.totals.unanswered - before.unanswered;
-        let newly_incomplete = self.totals.incomplete - before.incomplete;
-        let newly_refused = self.totals.refused - before.refused;
+    /// Adds the newly failed handshakes to the current streak of failures. Their number is the difference from
+    /// `old_totals`.
+    ///
+    /// `timed_out_retries` counts the SYNs that were retransmitted one handshake timeout ago.
+    fn record_failures(
+        &mut self,
+        old_totals: HandshakeStatus,
+        timed_out_retries: u64,
+        now: Instant,
+    ) {
+        let newly_unanswered = self.totals.unanswered - old_totals.unanswered;
+        let newly_incomplete = self.totals.incomplete - old_totals.incomplete;
+        let newly_refused = self.totals.refused - old_totals.refused;
         if newly_refused + newly_unanswered + newly_incomplete == 0 {
             return;
         }
@@ -423,7 +433,7 @@ impl History {
         let streak = self.streak.get_or_insert(FailureStreak::new(now));
         streak.refused += newly_refused;
         streak.unanswered += newly_unanswered;
-        streak.retried += retried;
+        streak.timed_out_retries += timed_out_retries;
         streak.incomplete += newly_incomplete;
         streak.latest_failure = now;
     }
@@ -452,17 +462,17 @@ impl History {
             return Some(Behaviour::Refuses);
         }
 
-        // A SYN of the interval before the last one may have got its response in either interval.
+        // Take the SYNs of the earlier interval. Their responses may be late, so count those of both intervals.
         let earlier_syns = one_interval_ago.opened - two_intervals_ago.opened;
         let responses = current.responses() - two_intervals_ago.responses();
         let ignores_most = earlier_syns > 2 * responses;
         if ignores_most {
-            return Some(Behaviour::Ignores);
+            return Some(Behaviour::IgnoresClients);
         }
 
-        // The eBPF programs have dropped ("withheld") a reset from the backend. It may have stopped listening after its
-        // answers in this interval, so those prove nothing.
-        if current.withheld > one_interval_ago.withheld {
+        // The backend has just refused a client, and the eBPF programs have dropped the reset to make the client retry.
+        // The backend may have stopped listening, so its earlier answers prove nothing.
+        if current.dropped_resets > one_interval_ago.dropped_resets {
             return None;
         }
 

@@ -169,6 +169,7 @@ impl Fault {
         let no_reply_via_router = format!("clients behind a router get no reply from {server}");
 
         match self {
+            // This affects all Pods of the host, so it is reported as a fault of the node.
             Self::NotForwarding(_) if backend.is_pod => self.of_node(host),
             Self::NotForwarding(sysctl) => Code::BackendUnreachable.condition(
                 backend.address,
@@ -286,11 +287,12 @@ fn remedy_for_lost_probe(backend: &Backend) -> String {
     format!("{unless}check `iptables-legacy -vL` and `ip rule`")
 }
 
-/// Returns advice for a backend that accepts connections from its own host, but not from outside clients.
+/// Returns advice for the operator. It follows the message that a backend accepts its own host, but not a client from
+/// outside.
 ///
-/// For a Pod, the advice names three possible causes: a NetworkPolicy, a server that admits only its own subnet, and
-/// replies that leave through a VPN. It also offers a workaround, in which kube-proxy masquerades the clients. For a
-/// Service, `frontend_name` has the form `namespace/name`.
+/// For a Pod, the advice names three causes: a NetworkPolicy, a server that admits only its own subnet, and replies
+/// that leave through a VPN. It also offers a workaround: kube-proxy can replace the clients' addresses with a node's.
+/// For a Service, `frontend_name` has the form `namespace/name`.
 fn policy_remedy(frontend_name: &str, backend: &Backend) -> String {
     let (namespace, name) = match frontend_name.split_once('/') {
         Some(service) if backend.is_pod => service,

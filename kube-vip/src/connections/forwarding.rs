@@ -33,7 +33,8 @@ pub(super) fn unspecified(family: IpAddr) -> SocketAddr {
 /// Whether a backend is a Pod on this host with a network namespace of its own, so that the kernel must forward its
 /// packets.
 pub(super) fn is_forwarded(backend: &Backend) -> bool {
-    let is_local_pod = backend.is_pod && matches!(backend.route, Route::Local | Route::Translated);
+    let is_local_pod =
+        backend.is_pod && matches!(backend.route, Route::Local | Route::LocalViaNetfilter);
     // A Pod with `hostNetwork` has one of the host's addresses.
     is_local_pod && !is_own_address(backend.address.ip())
 }

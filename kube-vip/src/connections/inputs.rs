@@ -50,9 +50,9 @@ pub(crate) enum Route {
     /// The eBPF programs deliver to it.
     Local,
     /// It is local, but netfilter translates its packets.
-    Translated,
+    LocalViaNetfilter,
     /// Its host has no agent.
-    Nat,
+    RemoteViaNat,
     /// It is on another host, whose own agent probes it.
     Peer,
     /// The rules of the service proxy or of the nftables data plane, at the frontend's address.
@@ -64,9 +64,10 @@ impl Backend {
         Self { address, node, route, is_pod }
     }
 
-    /// The placeholder for all backends that netfilter balances at the frontend's address.
+    /// Returns a pseudo-backend at the frontend's own address. It stands for the netfilter rules that pick the real
+    /// backend, such as those of kube-proxy.
     fn placeholder_at_frontend(port: Port) -> Self {
-        Self::new(port.address(), None, Route::Proxy, false)
+        Self { address: port.address(), node: None, route: Route::Proxy, is_pod: false }
     }
 }
 
@@ -76,14 +77,14 @@ impl Inputs {
     pub(crate) fn new(view: &View, plan: &DataPlane, has_peers: bool) -> Self {
         // On these devices, the egress program restores the VIP as the source of replies.
         let devices = plan.uplinks.values().chain(plan.reply_devices.values());
+        let nftables_status = &view.forwards;
         Self {
             config: Arc::clone(&view.config),
             ports: view.ports.clone(),
             frontends: plan.frontends.clone(),
             vips: plan.vips.clone(),
             reply_translation_devices: devices.map(|device| device.index).collect(),
-            // `view.forwards` is the status of the nftables data plane, and is `None` while eBPF is in use.
-            uses_ebpf: view.forwards.is_none(),
+            uses_ebpf: nftables_status.is_none(),
             has_service_proxy: view.has_service_proxy,
             proxy_ports: view.proxy_ports().clone(),
             delivery: DeliveryPolicy::of(view),
@@ -101,11 +102,13 @@ impl Inputs {
         &self.config.local_peer.id
     }
 
-    /// The frontends and Service ports on this host's addresses.
+    /// Returns the frontends that belong to no Service, followed by the Service ports whose address is one of the
+    /// plan's VIPs.
     pub(crate) fn all_ports(&self) -> impl Iterator<Item = Port> {
-        let configured = self.frontends.keys().filter(|key| !self.ports.contains_key(key));
-        let services = self.ports.keys().filter(|(vip, ..)| self.vips.contains_key(vip));
-        configured.chain(services).filter_map(Port::of)
+        let is_service_port = |key: &TransportAddr| self.ports.contains_key(key);
+        let other_frontends = self.frontends.keys().filter(move |key| !is_service_port(key));
+        let service_ports = self.ports.keys().filter(|(vip, ..)| self.vips.contains_key(vip));
+        other_frontends.chain(service_ports).filter_map(Port::of)
     }
 
     /// The load balancer's name, or `namespace/name` without the port's name.
@@ -134,11 +137,14 @@ impl Inputs {
         })
     }
 
+    /// Whether the delivery method chosen for the port lets netfilter, and not the eBPF programs, translate packets to
+    /// the local backends.
     pub(super) fn uses_netfilter(&self, port: Port) -> bool {
         let frontend = self.frontends.get(&port.key());
         frontend.is_some_and(|frontend| self.delivery.choose(&port.key(), frontend).uses_netfilter)
     }
 
+    /// Whether this host's firewall has a rule that might drop some of the port's clients on purpose.
     pub(super) fn may_ban_clients(&self, port: Port) -> bool {
         let frontend = self.frontends.get(&port.key());
         frontend.is_some_and(|frontend| self.delivery.may_ban_clients(&port.key(), frontend))
@@ -161,21 +167,21 @@ impl Inputs {
     /// With the nftables data plane, a placeholder at the VIP is added, so that the balancing rules get probed too.
     fn planned_backends(&self, port: Port, frontend: &Frontend) -> BTreeMap<SocketAddr, Backend> {
         let is_service = self.ports.contains_key(&port.key());
-        // These include a Service's Pods, whether they are ready or not.
+        // `served_by` lists all backends, including a Service's Pods, whether they are ready or not.
         let all_backends = frontend.served_by();
 
         let mut backends = BTreeMap::new();
         for (&address, planned) in all_backends.iter() {
-            let is_ready = planned.share() > 0 && !frontend.all_down;
+            let effective_weight = planned.share();
+            let is_ready = effective_weight > 0 && !frontend.all_down;
             let is_pod = is_service && planned.node.is_some();
             if is_ready && let Some(route) = self.planned_route(planned, is_pod) {
                 backends.insert(address, Backend::new(address, planned.node, route, is_pod));
             }
         }
 
-        // `host_address` is true for a frontend on one of the host's own addresses.
-        let is_on_vip = !frontend.host_address;
-        if !self.uses_ebpf && is_on_vip {
+        let is_on_host_address = frontend.host_address;
+        if !self.uses_ebpf && !is_on_host_address {
             backends.insert(port.address(), Backend::placeholder_at_frontend(port));
         }
         backends
@@ -188,10 +194,12 @@ impl Inputs {
             ForwardingPath::None(_) => None,
             // The eBPF programs deliver to a local backend directly. Without them, netfilter translates for it.
             ForwardingPath::Here if self.uses_ebpf => Some(Route::Local),
-            ForwardingPath::Here => Some(Route::Translated),
+            ForwardingPath::Here => Some(Route::LocalViaNetfilter),
+            // This host does NAT itself, or lets its kernel route and masquerade the packets.
             ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => {
                 Some(self.translated_route(backend.node, is_pod))
             }
+            // The other paths forward packets to the backend's host: directly, through a tunnel, or over another link.
             _ => Some(Route::Peer),
         }
     }
@@ -222,13 +230,14 @@ impl Inputs {
     fn translated_route(&self, node: Option<Symbol>, is_pod: bool) -> Route {
         let is_on_this_host = node.as_deref() == Some(self.host());
         if is_on_this_host {
-            Route::Translated
+            // This host probes it.
+            Route::LocalViaNetfilter
         } else if is_pod {
             // The Pod's own node must probe it, since a NetworkPolicy may reject probes from any other host.
             Route::Peer
         } else {
             // The host that receives the clients' packets probes it.
-            Route::Nat
+            Route::RemoteViaNat
         }
     }
 
@@ -256,20 +265,20 @@ impl Inputs {
     /// Returns the name of the host that is responsible for probing `backend`. Other hosts' results for it are ignored.
     pub(crate) fn prober<'a>(&'a self, port: Port, backend: &'a Backend) -> &'a str {
         match backend.route {
-            Route::Local | Route::Translated => self.host(),
-            // A remote backend is left to its own host if the hosts exchange results. A Pod always is, because a
-            // NetworkPolicy may reject probes from any other host.
+            Route::Local | Route::LocalViaNetfilter => self.host(),
+            // A remote backend is left to its own host if this one has peers that report their results. A Pod always
+            // is, because a NetworkPolicy may reject probes from any other host.
             Route::Peer if self.has_peers || backend.is_pod => {
                 backend.node.as_deref().unwrap_or(self.host())
             }
             Route::Peer => self.host(),
             // These are probed by the host that receives the clients' packets.
-            Route::Nat | Route::Proxy => self.entry_host(port),
+            Route::RemoteViaNat | Route::Proxy => self.vip_owner_or_self(port),
         }
     }
 
     /// The host to which the port's clients send.
-    pub(super) fn entry_host(&self, port: Port) -> &str {
+    pub(super) fn vip_owner_or_self(&self, port: Port) -> &str {
         if !self.has_peers {
             return self.host();
         }
@@ -279,13 +288,15 @@ impl Inputs {
 
     /// Whether this host may exclude the port's failing backends from new connections.
     ///
-    /// An exclusion must be able to take effect: either the hosts exchange their probe results, or the clients send to
-    /// this host, or this host can pass the connections on to another backend.
+    /// That needs outlier detection, and a port that kube-vip balances itself. The exclusion must also be able to take
+    /// effect, in one of the three ways below.
     pub(super) fn may_exclude(&self, port: Port) -> bool {
         let vip = self.vips.get(&port.address().ip());
+        // Clients send to this host if it owns the VIP (has its `grant`), or if the address is one of its own.
         let receives_clients = vip.is_some_and(|vip| vip.grant.is_some() || vip.host_address);
+        let shares_results_with_peers = self.has_peers;
         self.config.outlier_detection
-            && (self.has_peers || receives_clients || self.can_pass_on(port))
+            && (shares_results_with_peers || receives_clients || self.can_pass_on(port))
             && self.balances_itself(port)
     }
 
@@ -294,10 +305,10 @@ impl Inputs {
         self.frontends.get(&port.key()).is_some_and(|frontend| frontend.delegated.is_none())
     }
 
-    /// Whether this host can pass the new connections that the VIP's owner sends it on to another backend.
+    /// Whether this host can redirect a new connection to another backend, after the VIP's owner has forwarded it here.
     ///
-    /// Only hosts outside Kubernetes do that, and only for TCP. No backend may need NAT, which only the VIP's owner can
-    /// do.
+    /// Only hosts outside Kubernetes do that, and only for TCP. All backends must be reachable without NAT (`Local` or
+    /// `Peer`), because only the VIP's owner can do NAT.
     fn can_pass_on(&self, port: Port) -> bool {
         if !self.is_outside_kubernetes || port.is_udp() {
             return false;

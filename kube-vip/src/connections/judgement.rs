@@ -43,7 +43,7 @@ impl BestResults {
     /// Merges one backend's `evidence` into these flags, which record the checks that at least one backend of the
     /// frontend passes.
     fn add(&mut self, evidence: &Evidence) {
-        // Only `Fails` leaves open whether the backend accepts connections from its own host.
+        // Every verdict but `Fails` implies that the backend accepts connections from its own host.
         let listens = !matches!(evidence.verdict, Verdict::Fails(_));
         // With these verdicts, at least one traced test packet has reached the backend.
         let passes_trace = matches!(
@@ -53,9 +53,10 @@ impl BestResults {
                 | Verdict::AllowList(_)
                 | Verdict::NeedsProxy(_)
         );
-        // `AllowList` does not count. Of two backends behind the same firewall, only the one that has had an admitted
-        // client gets that verdict, and it is no better than the other.
-        let admits_all_clients = evidence.verdict == Verdict::Works && !evidence.rejects_clients();
+        // `AllowList` does not count as better. It only means that the backend happens to have had a client that the
+        // firewall admits.
+        let admits_all_clients =
+            evidence.verdict == Verdict::Works && !evidence.are_clients_turned_away();
         let serves_clients = evidence.traffic == Some(Traffic::Accepted);
 
         self.any_listens |= listens;
@@ -64,14 +65,15 @@ impl BestResults {
         self.any_serves_clients |= serves_clients;
     }
 
-    /// Whether some backend passes the test that a backend with this `verdict` fails.
-    ///
-    /// For any other verdict, the test is whether real clients complete their handshakes.
-    fn are_better_than(self, verdict: &Verdict) -> bool {
+    /// Whether some backend of the frontend passes the test at which a backend with this `verdict` has failed.
+    fn any_backend_does_better_than(self, verdict: &Verdict) -> bool {
         match verdict {
+            // It has failed the netfilter trace of a test packet, or else the connection from its own host.
             Verdict::Fails(fault) if fault.needs_trace() => self.any_passes_trace,
             Verdict::Fails(_) => self.any_listens,
+            // It is unreachable for clients behind a router, or filtered in a way that may be deliberate.
             Verdict::OnLinkOnly(_) | Verdict::Restricted(_) => self.any_admits_all_clients,
+            // No probe has failed outright, so compare whether real clients complete their handshakes.
             _ => self.any_serves_clients,
         }
     }
@@ -93,13 +95,15 @@ pub(super) fn compare_and_exclude(
 
     let mut remaining_exclusions = max_exclusions;
     for (address, judgement) in judgements {
-        let another_does_better = best_results.are_better_than(&judgement.evidence.verdict);
+        let another_does_better =
+            best_results.any_backend_does_better_than(&judgement.evidence.verdict);
         let unreachable_from = unreachable_pods.get(address);
 
         judgement.another_does_better = another_does_better;
         judgement.evidence.verdict =
             revised_verdict(&judgement.evidence, another_does_better, unreachable_from);
         judgement.effect = match &judgement.evidence.verdict {
+            // Clients can reach the backend only through a service proxy, and some node's proxy cannot reach it either.
             Verdict::NeedsProxy(_) if unreachable_from.is_some() => Effect::UnreachableByProxies,
             Verdict::Fails(fault) if another_does_better => {
                 exclude_within_limit(fault, &mut remaining_exclusions)
@@ -139,12 +143,8 @@ fn exclude_within_limit(fault: &Fault, remaining: &mut Option<usize>) -> Effect 
     Effect::Excluded
 }
 
-/// Corrects the verdict of a backend's probe by what real clients and other nodes have seen.
-///
-/// A probe alone cannot tell a fault from a deliberate restriction, such as a NetworkPolicy. `Fails` is a certain
-/// fault. `Restricted`, `OnLinkOnly` (only clients on the local link get through) and `MayBlockProxy` are uncertain.
-/// `Works` means that test clients get through. `Listens` means that no fault is known, but that the path of clients is
-/// untested.
+/// Corrects the verdict of a backend's probe by what real clients and other nodes have seen. A probe alone cannot tell
+/// a fault from a deliberate restriction, such as a NetworkPolicy.
 ///
 /// `another_does_better` means that another backend passes the test that this one fails. `unreachable_from` is a node
 /// whose service proxy gets no answer from this backend.
@@ -153,22 +153,25 @@ fn revised_verdict(
     another_does_better: bool,
     unreachable_from: Option<&String>,
 ) -> Verdict {
-    let fails_unlike_others = another_does_better && evidence.rejects_clients();
+    let fails_unlike_others = another_does_better && evidence.are_clients_turned_away();
     let has_real_clients =
         matches!(evidence.traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
 
     match (evidence.verdict.clone(), unreachable_from) {
-        // A deliberate restriction would affect all backends alike, so this is a fault.
+        // The probe was stopped, perhaps on purpose. But a deliberate restriction would affect all backends alike, so
+        // this is a fault.
         (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault), _) if fails_unlike_others => {
             Verdict::Fails(fault)
         }
-        // Clients behind a router fail. A firewall may intend that, but any other cause is a fault.
+        // Only clients on the local link get through, and real ones fail. A firewall may intend that, but any other
+        // cause is a fault.
         (Verdict::OnLinkOnly(fault), _)
             if has_real_clients && !matches!(fault, Fault::Firewall(_)) =>
         {
             Verdict::Fails(fault)
         }
-        // A firewall has stopped the probe. That matters only if it stops another node's service proxy too.
+        // A firewall has stopped the probe. That is a fault if it also blocks another node's service proxy. Otherwise
+        // all that is known is that the backend listens.
         (Verdict::MayBlockProxy(fault), Some(_blocked_node)) => Verdict::Fails(fault),
         (Verdict::MayBlockProxy(_), None) => Verdict::Listens,
         // The backend passes its own host's probes, but does not answer another node.
@@ -256,24 +259,24 @@ impl Judgement {
     /// Returns the fault to report, its severity, and a clause about its consequence. Returns `None` if the verdict is
     /// nothing to report.
     ///
-    /// The clause continues the fault's message, such as "the rule drops connections to port 80 of the Pod".
+    /// The caller appends the clause to the message that describes the fault.
     fn fault_with_severity(&self) -> Option<(&Fault, Severity, &'static str)> {
-        let rejects_clients = self.evidence.rejects_clients();
+        let are_clients_turned_away = self.evidence.are_clients_turned_away();
         // No real client is turned away, and no other backend of the frontend does better.
-        let is_harmless = !self.another_does_better && !rejects_clients;
+        let is_harmless = !self.another_does_better && !are_clients_turned_away;
 
         let rated = match &self.evidence.verdict {
-            // The probes have found no fault, or only one that no other node has confirmed.
+            // The probes have found no fault. `MayBlockProxy` is a mere suspicion, which no other node has confirmed.
             Verdict::Listens | Verdict::Works | Verdict::MayBlockProxy(_) => return None,
 
             // An allow list is worth a warning only while it turns clients away.
-            Verdict::AllowList(fault) if rejects_clients => {
+            Verdict::AllowList(fault) if are_clients_turned_away => {
                 (fault, Severity::Warning, ", except from the clients that it lists")
             }
             Verdict::AllowList(_) => return None,
 
-            // Obstacles that may be deliberate are at most a warning. `OnLinkOnly` stops only clients behind a router,
-            // and `Policy` is probably a NetworkPolicy. These two are a mere note while they do no harm.
+            // The next three arms are for obstacles that may be deliberate, which are at most a warning. A harmless one
+            // is a mere note if it stops only clients behind a router, or is probably a NetworkPolicy.
             Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault @ Fault::Policy)
                 if is_harmless =>
             {
@@ -286,7 +289,7 @@ impl Judgement {
                 (fault, Severity::Warning, "")
             }
 
-            // The service proxy works around the fault, provided that it reaches the backend.
+            // Clients can bypass the fault by way of the service proxy, provided that the proxy reaches the backend.
             Verdict::NeedsProxy(fault) if self.effect == Effect::UnreachableByProxies => {
                 (fault, Severity::Error, ", also from other nodes' service proxies")
             }
@@ -312,36 +315,36 @@ impl Judgement {
 
         match self.effect {
             Effect::Excluded => (Severity::Warning, ", so it gets no new connections"),
-            // The backend stays in use, because half of the frontend's backends are excluded already.
+            // At most half of a frontend's backends may be excluded. That limit is reached, so this one stays in use.
             Effect::ExclusionLimitReached => {
                 (Severity::Error, ", and no more than half are excluded")
             }
+            // The backend is not excluded.
             Effect::None | Effect::UnreachableByProxies => (Severity::Error, ""),
         }
     }
 }
 
-/// Describes the failing handshakes of a `backend` of the frontend `name`, for when no probe explains them. Returns
-/// `None` if its clients are accepted or refused.
+/// Describes the unanswered or incomplete handshakes of a `backend` of the frontend `name`, for when no probe explains
+/// them. Returns `None` for any other outcome.
 ///
-/// The result is an error if many handshakes fail while `another_does_better`, which means that another backend
-/// completes all of its own.
+/// `another_does_better` means that another backend has no failed handshakes. Many failures are then an error.
 pub(super) fn traffic_finding(
     name: &str,
     backend: SocketAddr,
     traffic: Traffic,
     another_does_better: bool,
 ) -> Option<Condition> {
-    let (amount, message, remedy) = match traffic {
+    let (failure_amount, message, remedy) = match traffic {
         Traffic::Accepted | Traffic::Refused => return None,
         // `kube-vip capture` shows the clients' addresses, whose route the operator should check.
-        Traffic::Unanswered { amount, .. } => (
-            amount,
+        Traffic::Unanswered { amount: failure_amount, .. } => (
+            failure_amount,
             format!("recent connections to {backend} of {name} got no answer"),
             "on its host, check the firewall and the gateway back to the clients, whom `kube-vip capture` shows",
         ),
-        Traffic::Incomplete(amount) => (
-            amount,
+        Traffic::Incomplete(failure_amount) => (
+            failure_amount,
             format!(
                 "{backend} of {name} has answered recent connections, but no client has completed one"
             ),
@@ -359,6 +362,6 @@ pub(super) fn traffic_finding(
         remedy += &announce_only_command(namespace, service_name);
     }
 
-    let is_error = another_does_better && amount != Amount::Few;
+    let is_error = another_does_better && failure_amount != Amount::Few;
     Some(Code::HandshakesFail.condition(backend, message, remedy).error_if(is_error))
 }

@@ -41,7 +41,8 @@ pub(super) fn drops_burst(
     Ok(is_burst_dropped(&background, &during_burst, sent))
 }
 
-/// The number of test packets that stands out from the `background` drops of other traffic.
+/// Returns how many test packets to send. The burst must be several times larger than the `background`, which is the
+/// other traffic that the chain's drop-all rules have dropped.
 fn burst_size(background: &Drops) -> usize {
     background.by_catch_all.saturating_mul(BURST_PER_BACKGROUND_DROP).clamp(MIN_BURST, MAX_BURST)
 }
@@ -114,7 +115,8 @@ impl Counters {
     }
 }
 
-/// Whether a chain belongs to a network plugin or a service proxy. Its drops are taken for those of NetworkPolicies.
+/// Whether a chain is managed by a network plugin, a service proxy or kube-vip. Such a chain is assumed to drop packets
+/// only for NetworkPolicies.
 fn is_network_plugin_chain(chain: &str) -> bool {
     // Legacy iptables has only the standard tables, so the chain's name alone decides.
     let table = "";

@@ -38,34 +38,36 @@ const UDP_SPACING: Duration = Duration::from_millis(1200);
 /// As a probe's source address, this lets the kernel pick one of the host's own.
 const HOST_SOURCE: Option<IpAddr> = None;
 
-/// Checks that a backend listens, by a TCP handshake or by empty datagrams. A local Pod fails at once if IP forwarding
-/// is off.
+/// Checks that a backend listens, by a TCP handshake or by empty datagrams.
 ///
-/// `is_suspect` means that the probe is expected to fail. A UDP probe then waits longer for an ICMP error.
+/// With `is_expected_to_fail`, a UDP probe waits longer for an ICMP error.
 pub(super) async fn probe(
     inputs: &Inputs,
     port: Port,
     backend: Backend,
-    is_suspect: bool,
+    is_expected_to_fail: bool,
 ) -> Result<(), Fault> {
+    // If IP forwarding is off, fail at once for a local Pod whose packets the kernel must forward.
     if let Some(fault) = forwarding::sysctl_fault(inputs, port.address().ip())
         && forwarding::is_forwarded(&backend)
     {
         return Err(fault);
     }
 
-    // An urgent probe takes the first refusal as final, which helps only if the clients can be sent elsewhere.
-    let is_urgent = can_use_other_backend(inputs, port);
+    // A quick result helps only if the clients can be sent elsewhere.
+    let is_first_refusal_final = can_use_other_backend(inputs, port);
     let result = match port {
         // This backend sees its clients come from the VIP, so the probe comes from there too.
-        Port::Tcp(vip) if backend.route == Route::Nat && inputs.translates_from_vip(port) => {
-            return probe_from_vip(backend.address, vip.ip(), is_urgent).await;
+        Port::Tcp(vip)
+            if backend.route == Route::RemoteViaNat && inputs.translates_from_vip(port) =>
+        {
+            return probe_from_vip(backend.address, vip.ip(), is_first_refusal_final).await;
         }
-        Port::Tcp(_) => probe_tcp(backend.address, HOST_SOURCE, is_urgent).await,
-        Port::Udp(_) => probe_udp(backend.address, is_suspect).await,
+        Port::Tcp(_) => probe_tcp(backend.address, HOST_SOURCE, is_first_refusal_final).await,
+        Port::Udp(_) => probe_udp(backend.address, is_expected_to_fail).await,
     };
 
-    result.or_else(|error| blame_backend(&error, backend.address.ip()))
+    result.or_else(|error| fail_if_backend_is_to_blame(&error, backend.address.ip()))
 }
 
 /// Whether a failing backend of `port` may be excluded, and another one could take over its clients.
@@ -74,7 +76,8 @@ fn can_use_other_backend(inputs: &Inputs, port: Port) -> bool {
         && inputs.backends(port).len() + inputs.fallback_backends(port).len() > 1
 }
 
-/// Probes a TCP backend with `vip` as the source address, and recognises a backend that answers only the host's own.
+/// Probes a TCP backend with `vip` as the source address. Fails with `IgnoresVip` if the backend ignores that address,
+/// but answers the host's own address.
 ///
 /// If `is_urgent`, the first refusal is final.
 async fn probe_from_vip(backend: SocketAddr, vip: IpAddr, is_urgent: bool) -> Result<(), Fault> {
@@ -90,11 +93,11 @@ async fn probe_from_vip(backend: SocketAddr, vip: IpAddr, is_urgent: bool) -> Re
         }
     }
 
-    result.or_else(|error| blame_backend(&error, backend.ip()))
+    result.or_else(|error| fail_if_backend_is_to_blame(&error, backend.ip()))
 }
 
 /// Turns a probe's error into the fault of the backend at `address`; `Ok` if the backend is not to blame.
-fn blame_backend(error: &io::Error, address: IpAddr) -> Result<(), Fault> {
+fn fail_if_backend_is_to_blame(error: &io::Error, address: IpAddr) -> Result<(), Fault> {
     match error.raw_os_error() {
         Some(libc::ECONNREFUSED) => Err(Fault::Refused),
         // The errors of a missing, unreachable, blackhole and prohibit route.
@@ -141,10 +144,11 @@ pub(crate) async fn probe_remotely(
     Some(finding.error_if(!may_be_network_policy))
 }
 
-/// Completes the `verdict` of a packet trace for a port whose clients pass through the service proxy.
+/// Extends the `verdict` of a packet trace with checks of the service proxy, if the port's clients pass through that.
+/// Returns the verdict together with the Pods that do not answer.
 ///
-/// A trace follows packets only within this host. This also checks that the host has a route to a Pod on each other
-/// node, and that a sample of those Pods answer.
+/// A trace follows packets only within this host. So this picks one Pod per remote node, checks that there is a route
+/// to each, and probes a few of them.
 pub(super) async fn probe_behind_proxy(
     inputs: &Inputs,
     port: Port,
@@ -152,7 +156,8 @@ pub(super) async fn probe_behind_proxy(
     verdict: Verdict,
 ) -> Evidence {
     if verdict == Verdict::Fails(Fault::NoProxy) && accepts_connection(port.address()).await {
-        // The trace has found no proxy rule, yet the port accepts connections. So the proxy works outside netfilter.
+        // The trace has found no proxy rule, yet the port accepts connections. So the proxy works outside netfilter,
+        // and all that is known is that the port listens.
         return Verdict::Listens.into();
     }
 

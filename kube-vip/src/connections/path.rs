@@ -19,14 +19,16 @@ use crate::view::firewall::{Action, Selector, Sources};
 use crate::view::{Link, Mac};
 
 /// Clients behind a router that no host is: the dummy address (RFC 7600) and the discard prefix (RFC 6666).
-const REMOTE4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
-const REMOTE6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
+const CLIENT_BEHIND_ROUTER4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
+const CLIENT_BEHIND_ROUTER6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
 
 /// The service proxy picks a Pod at random. With this many attempts for each, it misses a given one once in 3,000 runs.
 const ATTEMPTS_PER_POD: usize = 8;
 const MAX_PROXY_ATTEMPTS: usize = 128;
 /// The source ranges, and the addresses of each network, that are tried in the search for a test client.
 const MAX_CANDIDATES: usize = 8;
+/// The verdict of a trace that proves nothing: the backend is only known to listen.
+const INCONCLUSIVE: Verdict = Verdict::Listens;
 
 pub(super) struct Tracer<'a> {
     pub(super) inputs: &'a Inputs,
@@ -43,7 +45,7 @@ struct TracedBackend<'a> {
     test_clients: Vec<IpAddr>,
     verdict: Verdict,
     /// An attempt vanished on its way through the host.
-    has_lost_attempt: bool,
+    has_test_packet_vanished: bool,
 }
 
 impl TracedBackend<'_> {
@@ -61,13 +63,14 @@ impl TracedBackend<'_> {
         !is_reply && !forwarding::is_own_address(destination)
     }
 
-    /// The verdict when `fault` stops all attempts.
+    /// Returns the verdict for a backend whose test packets `fault` has all stopped.
     ///
-    /// If netfilter translates the backend's packets, clients may still arrive through another node's service proxy.
-    /// The verdict is then provisional, until that node reports whether it reaches the backend.
+    /// If netfilter translates the backend's packets, its clients may come through another node's service proxy, which
+    /// this trace does not cover. The verdict is then a mere suspicion (`MayBlockProxy`), until that node reports
+    /// whether it reaches the backend.
     fn verdict_when_blocked(&self, fault: Fault) -> Verdict {
         match self.backend.route {
-            Route::Translated => Verdict::MayBlockProxy(fault),
+            Route::LocalViaNetfilter => Verdict::MayBlockProxy(fault),
             _ => Verdict::Fails(fault),
         }
     }
@@ -191,8 +194,8 @@ impl Tracer<'_> {
             outcomes.chunks(traced.attempts_per_client()).filter_map(worst_outcome).collect();
 
         let has_any_passed = client_outcomes.iter().any(has_passed);
-        // If no client has passed, the first one decides, as it does for the verdict.
-        traced.has_lost_attempt = match client_outcomes.first() {
+        // A vanished packet counts only if it is the first client's, and no other client has passed.
+        traced.has_test_packet_vanished = match client_outcomes.first() {
             Some(Outcome::Lost(destination)) => {
                 !has_any_passed && traced.is_forwarded(*destination)
             }
@@ -202,8 +205,8 @@ impl Tracer<'_> {
         match self.verdict(traced, &client_outcomes) {
             Verdict::Fails(fault) => traced.verdict_when_blocked(fault),
             // The test packets have skipped netfilter's NAT, through which real clients reach this backend. So the
-            // result proves nothing, and `Listens` is the verdict for an inconclusive trace.
-            _ if traced.backend.route == Route::Translated => Verdict::Listens,
+            // result proves nothing.
+            _ if traced.backend.route == Route::LocalViaNetfilter => INCONCLUSIVE,
             verdict => verdict,
         }
     }
@@ -235,7 +238,7 @@ impl Tracer<'_> {
         let mut lost_backends = Vec::new();
         let mut attempts = Vec::new();
         for traced in traced_backends {
-            if traced.has_lost_attempt
+            if traced.has_test_packet_vanished
                 && traced.backend.address.is_ipv4() == is_ipv4
                 && let Some(client) = traced.test_clients.first()
             {
@@ -314,14 +317,13 @@ impl Tracer<'_> {
             None => Vec::new(),
         };
 
-        // `Listens` is the neutral verdict, which says nothing about the clients' path.
         TracedBackend {
             port,
             backend,
             uplink,
             test_clients,
-            verdict: Verdict::Listens,
-            has_lost_attempt: false,
+            verdict: INCONCLUSIVE,
+            has_test_packet_vanished: false,
         }
     }
 
@@ -354,8 +356,9 @@ impl Tracer<'_> {
         const MAX_CLIENTS: usize = 2;
 
         let on_link = self.client_on_link(port, uplink);
-        let behind_router =
-            [REMOTE4, REMOTE6].into_iter().filter(|client| self.is_usable_client(port, *client));
+        let behind_router = [CLIENT_BEHIND_ROUTER4, CLIENT_BEHIND_ROUTER6]
+            .into_iter()
+            .filter(|client| self.is_usable_client(port, *client));
         let default_clients = on_link.into_iter().chain(behind_router);
 
         let Some(ranges) = self.source_ranges(port) else { return default_clients.collect() };
@@ -388,6 +391,8 @@ impl Tracer<'_> {
     /// Whether `client` can be the source of test packets to `port`. It must have the port's IP version, be routable
     /// from this host, and be neither a VIP nor one of the host's own addresses.
     fn is_usable_client(&self, port: Port, client: IpAddr) -> bool {
+        // `source_for` returns the source address that this host would use to reach `client`. There is none without a
+        // route, and it equals `client` if that is a local address.
         client.is_ipv4() == port.address().is_ipv4()
             && !self.inputs.config.vips.contains(&client)
             && forwarding::source_for(client).is_some_and(|own_address| own_address != client)
@@ -434,8 +439,7 @@ impl Tracer<'_> {
     /// Judges a backend by `outcomes`, which has one entry for each test client. If no client has passed, the first
     /// outcome decides.
     ///
-    /// `Fails` is a certain fault, `Restricted` an obstacle that may be deliberate, and `Listens` means that the trace
-    /// is inconclusive.
+    /// `Fails` is a certain fault, and `Restricted` an obstacle that may be deliberate.
     fn verdict(&self, traced: &TracedBackend<'_>, outcomes: &[Outcome]) -> Verdict {
         if outcomes.iter().any(has_passed) {
             // The backend works, but perhaps not for clients behind a router.
@@ -445,48 +449,57 @@ impl Tracer<'_> {
             };
         }
 
-        // `Route::Proxy` marks no real backend, but the frontend's own address, at which netfilter rules pick one.
-        let is_proxy = traced.backend.route == Route::Proxy;
+        // `Route::Proxy` marks a pseudo-backend at the frontend's own address, where netfilter rules pick the real one.
+        let is_sent_to_frontend = traced.backend.route == Route::Proxy;
         match outcomes.first() {
             Some(Outcome::Dropped { table, chain, rule, is_reply }) => {
                 let packets = if *is_reply { Packets::Replies } else { Packets::All };
                 self.dropped_verdict(traced, table, chain, *rule, packets)
             }
-            // The frontend's own address has sent the reset, so no service proxy has translated the attempt.
-            Some(Outcome::Reset(sender)) if is_proxy && *sender == traced.backend.address => {
+            // The frontend's own address has sent the reset, so no rule has translated the attempt. Only a Service is
+            // expected to have a service proxy for that.
+            Some(Outcome::Reset(sender))
+                if is_sent_to_frontend && *sender == traced.backend.address =>
+            {
                 let is_service = self.inputs.service(traced.port).is_some();
-                if is_service { Verdict::Fails(Fault::NoProxy) } else { Verdict::Listens }
+                if is_service { Verdict::Fails(Fault::NoProxy) } else { INCONCLUSIVE }
             }
             Some(Outcome::Lost(destination)) => self.lost_verdict(traced, *destination),
             // No netfilter rule has dropped the attempt, yet the backend has not accepted it. `Queued` means that a
             // rule has handed it to user space (NFQUEUE).
-            Some(Outcome::Queued | Outcome::Unanswered | Outcome::Reset(_)) if !is_proxy => {
+            Some(Outcome::Queued | Outcome::Unanswered | Outcome::Reset(_))
+                if !is_sent_to_frontend =>
+            {
                 Verdict::Restricted(Fault::Policy)
             }
-            _ => Verdict::Listens,
+            _ => INCONCLUSIVE,
         }
     }
 
-    /// The verdict for test `packets` that `chain` has dropped, by its rule with `handle` or else by its policy.
+    /// Returns the verdict when `chain` has dropped a test connection, by its rule with `handle` or else by its policy.
+    /// `dropped_packets` says whether it has dropped the requests or the replies.
     ///
-    /// `Fails` is a certain fault, `Restricted` an obstacle that may be deliberate, and `Listens` (the backend is only
-    /// known to listen) means that the trace is inconclusive.
+    /// `Fails` is a certain fault, and `Restricted` an obstacle that may be deliberate.
     fn dropped_verdict(
         &self,
         traced: &TracedBackend<'_>,
         table: &ListedTable,
         chain: &str,
         handle: Option<u64>,
-        packets: Packets,
+        dropped_packets: Packets,
     ) -> Verdict {
-        // A chain of a network plugin or a service proxy presumably drops packets for a NetworkPolicy.
+        // A chain that a network plugin or a service proxy manages presumably drops packets for a NetworkPolicy.
         if is_managed(&table.name, chain) {
             // Packets to the frontend's own address go to a random Pod, so the drop cannot be blamed on one backend.
-            let is_proxy = traced.backend.route == Route::Proxy;
-            return if is_proxy { Verdict::Listens } else { Verdict::Restricted(Fault::Policy) };
+            let is_sent_to_frontend = traced.backend.route == Route::Proxy;
+            return if is_sent_to_frontend {
+                INCONCLUSIVE
+            } else {
+                Verdict::Restricted(Fault::Policy)
+            };
         }
 
-        let fault = Fault::Firewall(Rule::new(table, chain, handle, packets));
+        let fault = Fault::Firewall(Rule::new(table, chain, handle, dropped_packets));
         if self.may_admit_clients(traced, table, handle) {
             Verdict::Restricted(fault)
         } else {
@@ -495,20 +508,21 @@ impl Tracer<'_> {
     }
 
     /// The verdict for a test packet that vanished inside this host on its way to `destination`, although no nftables
-    /// rule has dropped it. The most definite cause is that IP forwarding is off.
+    /// rule has dropped it.
     fn lost_verdict(&self, traced: &TracedBackend<'_>, destination: IpAddr) -> Verdict {
+        // If IP forwarding is off, that is certainly the cause.
         if let Some(fault) = forwarding::sysctl_fault(self.inputs, traced.port.address().ip())
             && traced.is_forwarded(destination)
         {
             return Verdict::Fails(fault);
         }
 
-        // A test packet can vanish without any fault. kube-proxy in IPVS mode takes packets out of the netfilter
-        // chains. Without eBPF, the packet arrives on `lo`, where `rp_filter` may drop it.
+        // A test packet can vanish without any fault. One to the frontend's own address (`Route::Proxy`) leaves the
+        // netfilter chains if kube-proxy uses IPVS. Without eBPF, the packet arrives on `lo`, where `rp_filter` may
+        // drop it.
         let is_inconclusive = traced.backend.route == Route::Proxy || !self.inputs.uses_ebpf;
         if is_inconclusive {
-            // The backend is only known to listen. Whether clients reach it stays open.
-            Verdict::Listens
+            INCONCLUSIVE
         } else if self.may_have_network_policy(traced) {
             // The drop may be deliberate.
             Verdict::Restricted(Fault::Lost)
@@ -540,14 +554,15 @@ impl Tracer<'_> {
 
         let mut may_admit = false;
         let listing = filter.rules(table, |rule: ListedRule<'_>| {
-            // A rule of the host's own firewall may admit other source addresses than those of the test clients.
+            // A rule of the host's own firewall, which no network plugin or service proxy manages, may admit other
+            // source addresses than those of the test clients.
             let is_allow_list = has_arbitrary_test_clients
                 && !is_managed(&table.name, rule.chain)
-                && self.selects_clients(traced, &selector_of(table, &rule));
-            // A network plugin that kube-vip does not know may implement a NetworkPolicy with this rule.
+                && self.filters_by_source(traced, &parse_selector(table, &rule));
+            // The dropping rule may be a NetworkPolicy of an unknown network plugin. It would then admit some clients.
             let is_policy =
                 may_have_network_policy && Some(rule.handle) == handle && rule.is_conditional();
-            // Without eBPF, the test packets arrive on `lo`, and miss a rule that mentions (`names`) the uplink's name.
+            // Without eBPF, the test packets arrive on `lo`, and miss any rule for the uplink.
             let matches_only_uplink =
                 !self.inputs.uses_ebpf && traced.uplink.is_some_and(|(name, _)| rule.names(name));
             may_admit |= is_allow_list || is_policy || matches_only_uplink;
@@ -556,13 +571,13 @@ impl Tracer<'_> {
     }
 
     /// Whether a firewall rule decides by the source address who reaches the backend, as an allow list does.
-    fn selects_clients(&self, traced: &TracedBackend<'_>, rule: &Selector) -> bool {
+    fn filters_by_source(&self, traced: &TracedBackend<'_>, rule: &Selector) -> bool {
         if rule.sources == Sources::All || !rule.has_verdict() {
             return false;
         }
 
-        // With `externalTrafficPolicy: Local`, a Pod sees its clients' own addresses. A rule that accepts some sources
-        // for the Pod then selects clients, even if it names no port.
+        // With `externalTrafficPolicy: Local`, a Pod sees its clients' own addresses. So any rule that accepts only
+        // some sources for that Pod is an allow list, even without a port.
         if self.accepts_clients_of_local_pod(traced.port, rule) {
             return true;
         }
@@ -571,19 +586,20 @@ impl Tracer<'_> {
         // translates them.
         let names_port = |port: u16| rule.ports().any(|range| range.contains(&port));
         let backend_port = traced.backend.address.port();
-        let frontend_port = traced.port.address().port();
+        let frontend = traced.port;
+        let frontend_port = frontend.address().port();
         names_port(backend_port)
-            || (names_port(frontend_port) && self.inputs.uses_netfilter(traced.port))
+            || (names_port(frontend_port) && self.inputs.uses_netfilter(frontend))
     }
 
-    /// Whether a firewall rule that matches some source addresses accepts clients for one of the port's Pods on this
-    /// host, even if it names no port.
+    /// Whether a firewall `rule` admits clients to one of the port's Pods on this host. The caller has checked that the
+    /// rule matches only some source addresses.
     ///
-    /// That needs `externalTrafficPolicy: Local`. Otherwise the sources may be the nodes, from whose addresses
-    /// kube-proxy sends.
+    /// Those are clients' addresses only with `externalTrafficPolicy: Local`. Otherwise kube-proxy replaces them with a
+    /// node's address.
     fn accepts_clients_of_local_pod(&self, port: Port, rule: &Selector) -> bool {
-        let accepts_sources = rule.action == Action::Accept && !rule.is_negated;
-        if !self.inputs.has_local_policy(port) || !accepts_sources {
+        let is_plain_accept = rule.action == Action::Accept && !rule.is_negated;
+        if !self.inputs.has_local_policy(port) || !is_plain_accept {
             return false;
         }
 
@@ -595,13 +611,15 @@ impl Tracer<'_> {
     ///
     /// `outcomes` has one outcome for each test client. That of the test client behind a router decides.
     fn remote_fault(&self, traced: &TracedBackend<'_>, outcomes: &[Outcome]) -> Option<Fault> {
-        // With source ranges, the test clients come from those, and none need stand for a client behind a router.
+        // A port with source ranges takes its test clients from those ranges, so it may have no test client behind a
+        // router.
         if traced.backend.route != Route::Local || self.source_ranges(traced.port).is_some() {
             return None;
         }
 
         let mut client_outcomes = traced.test_clients.iter().zip(outcomes);
-        let remote = client_outcomes.find(|(client, _)| [REMOTE4, REMOTE6].contains(client));
+        let remote = client_outcomes
+            .find(|(client, _)| [CLIENT_BEHIND_ROUTER4, CLIENT_BEHIND_ROUTER6].contains(client));
         // That test client is missing only if this host has no route to it.
         let Some((client, outcome)) = remote else { return Some(Fault::NoDefaultRoute) };
 
@@ -631,10 +649,11 @@ impl Tracer<'_> {
     }
 }
 
-/// Parses a rule, with the elements of the sets that it names.
-fn selector_of(table: &ListedTable, rule: &ListedRule<'_>) -> Selector {
-    let parsed = parse_rule(rule.expressions, |set: &str| {
-        let elements = Filter::open().and_then(|filter| filter.set(table, set));
+/// Parses an nftables rule into a [`Selector`], which describes the packets that the rule matches. The elements of any
+/// named sets are read from the kernel.
+fn parse_selector(table: &ListedTable, rule: &ListedRule<'_>) -> Selector {
+    let parsed = parse_rule(rule.expressions, |set_name: &str| {
+        let elements = Filter::open().and_then(|netfilter| netfilter.set(table, set_name));
         elements.unwrap_or_default().into()
     });
     parsed.selector

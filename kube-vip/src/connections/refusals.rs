@@ -44,8 +44,10 @@ impl Refusals {
         refusing_ids
     }
 
-    /// Records which backends refuse connections but are not excluded, and returns the frontends where one has done so
-    /// for longer than a client waits to retransmit its SYN. There, a client's retry would be refused too.
+    /// Records since when each of the `refusing_backends`, which are still in use, has refused connections.
+    ///
+    /// Returns the frontends where a retry is useless, because a backend has been refusing for a whole SYN
+    /// retransmission timeout.
     pub(super) fn update_refusing(
         &mut self,
         refusing_backends: impl Iterator<Item = Target>,

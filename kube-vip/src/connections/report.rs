@@ -98,7 +98,8 @@ impl Evidence {
         }
     }
 
-    pub(super) fn rejects_clients(&self) -> bool {
+    /// Whether the backend's real clients have lately been refused, or have got no answer.
+    pub(super) fn are_clients_turned_away(&self) -> bool {
         matches!(self.traffic, Some(Traffic::Refused | Traffic::Unanswered { .. }))
     }
 
@@ -108,7 +109,9 @@ impl Evidence {
     /// while real clients fail too.
     pub(super) fn blocking_fault(&self) -> Option<&Fault> {
         match &self.verdict {
-            Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault) if self.rejects_clients() => {
+            Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault)
+                if self.are_clients_turned_away() =>
+            {
                 Some(fault)
             }
             verdict => verdict.failure(),
@@ -158,6 +161,7 @@ impl Port {
         matches!(self, Self::Udp(_))
     }
 
+    /// Returns the frontend's address, port and protocol, by which the plan's maps identify it.
     pub(crate) fn key(self) -> TransportAddr {
         self.backend_address(self.address())
     }
@@ -185,16 +189,18 @@ impl Verdict {
         }
     }
 
-    /// Whether a packet trace has reached the backend and met no obstacle. On a host without a default route, only the
-    /// test client on the link is traced, and that is enough.
-    pub(super) fn is_clean_trace(&self) -> bool {
+    /// Whether the test packets of a netfilter trace have reached the backend without an obstacle.
+    ///
+    /// `NoDefaultRoute` counts too. It only means that no test packet could be sent in the name of a client behind a
+    /// router.
+    pub(super) fn has_trace_reached_backend(&self) -> bool {
         matches!(self, Self::Works | Self::OnLinkOnly(Fault::NoDefaultRoute))
     }
 }
 
 impl Report {
     /// Encodes the report as JSON. While that is too large for one peer message, the last quarter of the verdicts is
-    /// dropped, along with the alarms of frontends that have no verdict left.
+    /// dropped, and a frontend without any verdict left is removed from `alarms`, the list of failing frontends.
     pub(super) fn encode(mut self) -> Vec<u8> {
         const HEADER_LEN: usize = 2;
         loop {
@@ -204,7 +210,9 @@ impl Report {
             }
 
             self.verdicts.truncate(self.verdicts.len() * 3 / 4);
-            self.alarms.retain(|alarm| self.verdicts.iter().any(|((port, _), _)| port == alarm));
+            self.alarms.retain(|failing_port| {
+                self.verdicts.iter().any(|((port, _), _)| port == failing_port)
+            });
         }
     }
 }

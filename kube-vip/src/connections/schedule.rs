@@ -29,7 +29,7 @@ const CONFIRMATION_DELAY: Duration = Duration::from_millis(1500);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A failure that changes no table is dropped this long after its last client.
-const ALARM_LIFETIME: Duration = Duration::from_mins(10);
+const CLIENT_FAILURE_LIFETIME: Duration = Duration::from_mins(10);
 
 /// How long a backend stays in the schedule after its counters last looked suspicious.
 const SUSPICION_LIFETIME: Duration = MEMORY;
@@ -128,11 +128,12 @@ pub(super) struct Entry {
     expires: Instant,
     /// Clients of its frontend have failed. Otherwise a failed probe is only reported.
     affects_clients: bool,
-    /// From then on, only its own clients can raise an alarm. Two hosts would otherwise renew each other's for ever.
-    alarm_ends: Instant,
-    has_refused: bool,
+    /// From then on, only its own clients can set `affects_clients`. Two hosts would otherwise renew each other's flag
+    /// for ever.
+    affects_clients_until: Instant,
+    has_refused_most_clients: bool,
     /// A refusal was withheld since the last probe of its listener began.
-    has_dropped_reset: bool,
+    has_unprobed_refusal: bool,
     /// It has answered clients since it was last suspected, so earlier results say nothing.
     was_answering_clients: bool,
     /// Connects to the backend from this host.
@@ -161,11 +162,11 @@ impl Entry {
             // `record_reason` extends this, by a time that depends on why the backend is probed.
             expires: now,
             affects_clients: false,
-            // Until then, the backend can count as failing clients merely because another backend's clients fail.
-            alarm_ends: now + ALARM_LIFETIME,
-            has_refused: false,
-            has_dropped_reset: false,
-            // The first failure of clients then counts as new, and is probed at once.
+            // For this long, failing clients of another backend of the frontend can set `affects_clients` too.
+            affects_clients_until: now + CLIENT_FAILURE_LIFETIME,
+            has_refused_most_clients: false,
+            has_unprobed_refusal: false,
+            // Assume that the backend has worked so far, so that its first failure is probed at once.
             was_answering_clients: true,
             connect_probe: Probe::new(now),
             trace: Probe::new(now),
@@ -177,13 +178,13 @@ impl Entry {
 
     /// Schedules the probe that connects to the backend from this host, unless its result is recent enough for
     /// `reason`.
-    fn refresh_listener_probe(&mut self, port: Port, reason: Reason, now: Instant) {
+    fn refresh_connect_probe(&mut self, port: Port, reason: Reason, now: Instant) {
         let max_age = match reason {
             // A UDP server need not reply, and an empty datagram would only disturb it.
-            Reason::ClientsFail(Behaviour::Ignores) if port.is_udp() => return,
-            // The eBPF programs have dropped the backend's reset. The client is about to retry, so the result is needed
-            // quickly.
-            Reason::ClientsFail(Behaviour::RefusalWithheld) => URGENT_INTERVAL,
+            Reason::ClientsFail(Behaviour::IgnoresClients) if port.is_udp() => return,
+            // The backend has refused a client, and the eBPF programs have dropped the reset to make the client retry.
+            // The result is needed before that retry.
+            Reason::ClientsFail(Behaviour::ResetDropped) => URGENT_INTERVAL,
             // The backend has answered clients until just now, so an earlier result says nothing.
             Reason::ClientsFail(_) if self.was_answering_clients => Duration::ZERO,
             Reason::ClientsFail(_) => SHORT_INTERVAL,
@@ -199,13 +200,13 @@ impl Entry {
     fn refresh_trace(&mut self, port: Port, reason: Reason, now: Instant) {
         match reason {
             // Missing replies are normal for UDP, so they are no reason to hurry.
-            Reason::ClientsFail(Behaviour::Ignores) if port.is_udp() => {
+            Reason::ClientsFail(Behaviour::IgnoresClients) if port.is_udp() => {
                 self.trace.schedule_after_backoff(TRACE_INTERVAL, now);
             }
             // The backend has refused a client, or another backend fails to listen. Connecting is enough to test that.
-            Reason::ClientsFail(Behaviour::RefusalWithheld)
+            Reason::ClientsFail(Behaviour::ResetDropped)
             | Reason::SiblingFails { needs_trace: false } => {}
-            // The backend has only just begun to fail, so only a very recent trace still counts.
+            // The backend has answered clients until just now, so only a very recent trace says anything about it.
             Reason::ClientsFail(_) if self.was_answering_clients => {
                 // Reset the backoff: this trace may meet a firewall in mid-reload, and then needs a prompt repeat.
                 self.trace.backoff_start = now;
@@ -214,6 +215,7 @@ impl Entry {
             Reason::ClientsFail(_) => self.trace.schedule_after_backoff(TRACE_INTERVAL, now),
             Reason::SiblingFails { needs_trace: true } => self.trace.schedule_if_no_result(now),
             Reason::ForwardingCheck => self.trace.schedule_if_older_than(MAX_INTERVAL, now),
+            // `kube-vip doctor` needs a result from after its request.
             Reason::Doctor(request_time) => {
                 self.trace.schedule_if_older_than(now - request_time, now);
             }
@@ -231,10 +233,10 @@ impl Entry {
 
         match reason {
             Reason::ClientsFail(behaviour) => self.record_failing_clients(behaviour, now),
-            // The clients of another backend of the frontend fail. That counts for this backend only until
-            // `alarm_ends`. Otherwise two hosts with failing probes would keep each other's flag set for ever, even
-            // without any clients.
-            Reason::SiblingFails { .. } => self.affects_clients |= now < self.alarm_ends,
+            // Another backend of the frontend fails its clients, which counts for this one only for a limited time. The
+            // peers learn of the flag, so two hosts with failing probes would otherwise keep setting each other's for
+            // ever.
+            Reason::SiblingFails { .. } => self.affects_clients |= now < self.affects_clients_until,
             Reason::ForwardingCheck | Reason::Doctor(_) => {}
         }
     }
@@ -242,44 +244,45 @@ impl Entry {
     /// Records that the handshake counters show the backend's own clients failing, in the way that `behaviour` says.
     fn record_failing_clients(&mut self, behaviour: Behaviour, now: Instant) {
         // Extend the time for which a failed probe counts as affecting clients.
-        self.alarm_ends = now + ALARM_LIFETIME;
+        self.affects_clients_until = now + CLIENT_FAILURE_LIFETIME;
         self.affects_clients = true;
-        self.has_refused |= behaviour == Behaviour::Refuses;
+        self.has_refused_most_clients |= behaviour == Behaviour::Refuses;
 
-        // `Refuses` means that most clients were refused. `RefusalWithheld` may be a single refusal, whose reset the
-        // eBPF programs have dropped. That calls for a prompt probe, but does not show that the backend has stopped
-        // answering.
-        if behaviour == Behaviour::RefusalWithheld {
-            self.has_dropped_reset = true;
+        // A dropped reset may be a single refusal, which the eBPF programs hide so that the client retries. That calls
+        // for a prompt probe, but does not show that the backend has stopped answering.
+        if behaviour == Behaviour::ResetDropped {
+            self.has_unprobed_refusal = true;
         } else {
             self.was_answering_clients = false;
         }
     }
 
-    /// Combines what is known about the backend: the listener probe, which connects to it from this host, the trace of
-    /// a test packet through netfilter, and how real clients have fared. Returns `None` if it is too early to tell.
+    /// Combines what is known about the backend from three sources: connecting to it from this host, tracing a test
+    /// packet through netfilter, and counting real clients' handshakes. Returns `None` if it is too early to tell.
     fn evidence(&self) -> Option<Evidence> {
         let probed = match (&self.connect_probe.result, &self.trace.result) {
-            (Some(Err(fault)), _) => self.explain_listener_fault(fault),
-            (Some(Ok(())), Some(trace)) => trace.clone(),
+            (Some(Err(fault)), _) => self.explain_connect_fault(fault),
+            (Some(Ok(())), Some(trace_result)) => trace_result.clone(),
             (Some(Ok(())), None) => Verdict::Listens.into(),
-            (None, Some(trace)) => {
-                // A trace without a failure is not final while the listener probe may still find one.
-                let awaits_listener = self.connect_probe.phase != Phase::Idle;
-                if awaits_listener && trace.verdict.failure().is_none() {
+            (None, Some(trace_result)) => {
+                // A trace without a failure is not final while the connect probe may still find one.
+                let awaits_connect_probe = self.connect_probe.phase != Phase::Idle;
+                if awaits_connect_probe && trace_result.verdict.failure().is_none() {
                     return None;
                 }
-                trace.clone()
+                trace_result.clone()
             }
             (None, None) => return None,
         };
+        // `self.traffic` comes from the current handshake counters. A probe reports traffic only for UDP, which has no
+        // handshakes.
         Some(Evidence { traffic: self.traffic.or(probed.traffic), ..probed })
     }
 
     /// Returns the evidence for a backend to which this host cannot connect because of `fault`.
     ///
     /// Unless the backend is a Pod, a firewall rule that the packet trace has found is the more precise cause.
-    fn explain_listener_fault(&self, fault: &Fault) -> Evidence {
+    fn explain_connect_fault(&self, fault: &Fault) -> Evidence {
         if !self.backend.is_pod
             && let Some(trace) = &self.trace.result
             && matches!(trace.verdict, Verdict::Fails(Fault::Firewall(_)))
@@ -299,8 +302,8 @@ impl Entry {
 
     /// Whether a second trace must confirm `verdict` before it counts.
     ///
-    /// That is so if it newly blames a firewall for a Pod's failing clients. It would redirect them, and the firewall
-    /// may only be reloading.
+    /// That is so if it newly blames a firewall for a Pod's failing clients. Such a verdict diverts clients from the
+    /// Pod or to the service proxy, while the firewall may only be reloading.
     fn needs_confirmation(&self, verdict: &Verdict) -> bool {
         let blames_firewall = matches!(verdict.failure(), Some(Fault::Firewall(_)));
         let is_new = self.trace_verdict() != Some(verdict);
@@ -326,24 +329,27 @@ impl Entry {
         )
     }
 
+    /// Whether the probes have found a fault that keeps clients from the backend.
     fn fails(&self) -> bool {
         self.evidence().is_some_and(|evidence| evidence.blocking_fault().is_some())
     }
 
     /// Whether both the backend's probe and real clients of its frontend fail.
-    pub(super) fn is_alarm(&self) -> bool {
+    pub(super) fn do_probe_and_clients_fail(&self) -> bool {
         self.affects_clients && self.fails()
     }
 
+    /// Whether a probe is due or running. A trace that `may_trace` rules out does not count, because it is not started.
     pub(super) fn is_pending(&self) -> bool {
         self.connect_probe.phase != Phase::Idle
-            || self.may_trace() && self.trace.phase != Phase::Idle
+            || (self.may_trace() && self.trace.phase != Phase::Idle)
     }
 
-    /// Schedules the probe that the backend has failed again, once its backoff has passed. That is the listener probe,
-    /// which connects from this host, or else the packet trace.
+    /// Schedules another run of the failed probe, once its backoff has passed. That is the connect probe if it has
+    /// failed, and otherwise the packet trace.
     fn repeat_failed_probe(&mut self, port: Port, now: Instant) {
         match self.connect_probe.result {
+            // A closed TCP port is probed again sooner than any other failure.
             Some(Err(Fault::Refused)) if !port.is_udp() => {
                 self.connect_probe.schedule_after_backoff(REFUSED_INTERVAL, now);
             }
@@ -352,7 +358,8 @@ impl Entry {
         }
     }
 
-    /// When the probe that has failed last ran.
+    /// Returns the time of the failed probe's latest run. That is the connect probe if it has failed, and otherwise the
+    /// packet trace.
     fn failure_time(&self) -> Instant {
         match self.connect_probe.result {
             Some(Err(_)) => self.connect_probe.last_run,
@@ -360,25 +367,26 @@ impl Entry {
         }
     }
 
-    /// Whether tracing a client's packet through this host can add anything to the listener probe, which only connects
+    /// Whether tracing a client's packet through this host can add anything to the connect probe, which only connects
     /// from the host itself. It cannot while that probe is pending.
     fn may_trace(&self) -> bool {
         if self.connect_probe.phase != Phase::Idle {
             return false;
         }
 
-        let listens = !matches!(self.connect_probe.result, Some(Err(_)));
+        let may_listen = !matches!(self.connect_probe.result, Some(Err(_)));
         match self.backend.route {
-            // A Pod's failed listener probe is conclusive. For another backend, the trace may name a firewall rule as
+            // A Pod's failed connect probe is conclusive. For another backend, the trace may name a firewall rule as
             // the cause.
-            Route::Local => listens || !self.backend.is_pod,
+            Route::Local => may_listen || !self.backend.is_pod,
             // The backend is on this host, behind the DNAT rules of netfilter. The trace only looks for a firewall
             // between those rules and a working Pod.
-            Route::Translated => listens && self.backend.is_pod,
-            // This stands for the balancing rules themselves. They have no socket, so only a trace can test them.
+            Route::LocalViaNetfilter => may_listen && self.backend.is_pod,
+            // This is a pseudo-backend for the netfilter rules of kube-proxy or of the nftables data plane. It has no
+            // socket, so only a trace can test it.
             Route::Proxy => true,
-            // The backend is on another host, without or with an agent, where a trace cannot follow.
-            Route::Nat | Route::Peer => false,
+            // The backend is on another host, where a trace cannot follow.
+            Route::RemoteViaNat | Route::Peer => false,
         }
     }
 }
@@ -403,7 +411,7 @@ impl Schedule {
         let refusing = self.entries.iter().filter(|(_, entry)| {
             let refuses_clients = entry.traffic == Some(Traffic::Refused);
             let refuses_probe = entry.connect_probe.result == Some(Err(Fault::Refused));
-            refuses_clients || (entry.is_alarm() && refuses_probe)
+            refuses_clients || (entry.do_probe_and_clients_fail() && refuses_probe)
         });
         refusing.map(|(target, _)| *target)
     }
@@ -418,22 +426,22 @@ impl Schedule {
         reason: Reason,
         now: Instant,
     ) -> bool {
-        // Without room for the backend, no result will come.
+        // Without room for the backend, no result will come, so the caller need not wait.
         if self.get(port, &backend).is_none() && self.is_full(port) {
             return true;
         }
         let entry =
             self.entries.entry((port, backend.address)).or_insert_with(|| Entry::new(backend, now));
 
-        // `Route::Proxy` stands for netfilter's balancing rules, which have no socket to connect to.
+        // `Route::Proxy` marks a pseudo-backend for netfilter rules, such as those of kube-proxy. It has no socket to
+        // connect to.
         if backend.route != Route::Proxy {
-            entry.refresh_listener_probe(port, reason, now);
+            entry.refresh_connect_probe(port, reason, now);
         }
         entry.refresh_trace(port, reason, now);
         entry.record_reason(reason, now);
 
-        // An alarm means that both the probe and real clients fail.
-        let is_known_to_fail = entry.is_alarm();
+        let is_known_to_fail = entry.do_probe_and_clients_fail();
         match reason {
             // `doctor` accepts only a failure that was seen after its request.
             Reason::Doctor(request_time) if is_known_to_fail => {
@@ -460,12 +468,12 @@ impl Schedule {
                 continue;
             }
 
-            entry.has_refused = false;
+            entry.has_refused_most_clients = false;
             entry.was_answering_clients = true;
             // Count it as a successful connection from this host, and discard a packet trace that contradicts it.
             entry.connect_probe.finish(Ok(()), now);
             entry.trace.result.take_if(|evidence| {
-                evidence.rejects_clients() || matches!(evidence.verdict, Verdict::Fails(_))
+                evidence.are_clients_turned_away() || matches!(evidence.verdict, Verdict::Fails(_))
             });
         }
     }
@@ -494,45 +502,50 @@ impl Schedule {
     pub(super) fn ignore_banned_clients(&mut self, inputs: &Inputs) {
         for ((port, _), entry) in &mut self.entries {
             let is_unanswered = matches!(entry.traffic, Some(Traffic::Unanswered { .. }));
-            let has_passed = entry.trace_verdict().is_some_and(Verdict::is_clean_trace);
+            let has_passed = entry.trace_verdict().is_some_and(Verdict::has_trace_reached_backend);
             if is_unanswered && has_passed && inputs.may_ban_clients(*port) {
                 entry.traffic = None;
             }
         }
     }
 
-    /// Ends the alarm of each backend whose clients have not failed for [`ALARM_LIFETIME`]. An alarm is the state in
-    /// which both a backend's probe and real clients fail.
+    /// Stops counting a failed backend as affecting clients, once no client has failed for [`CLIENT_FAILURE_LIFETIME`].
     ///
-    /// An alarm is extended instead while it `has_effect`, such as an exclusion, because the backend then gets no
-    /// clients that could fail.
-    pub(super) fn end_alarms(&mut self, has_effect: impl Fn(Target) -> bool, now: Instant) {
-        for (target, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
-            if has_effect(*target) {
-                entry.alarm_ends = now + ALARM_LIFETIME;
-            } else if entry.alarm_ends <= now {
-                // A failed probe without affected clients is no alarm.
+    /// That time does not run while `are_clients_diverted` from the backend, because it then gets no clients that could
+    /// fail.
+    pub(super) fn expire_client_failures(
+        &mut self,
+        are_clients_diverted: impl Fn(Target) -> bool,
+        now: Instant,
+    ) {
+        for (target, entry) in
+            self.entries.iter_mut().filter(|(_, entry)| entry.do_probe_and_clients_fail())
+        {
+            if are_clients_diverted(*target) {
+                entry.affects_clients_until = now + CLIENT_FAILURE_LIFETIME;
+            } else if entry.affects_clients_until <= now {
                 entry.affects_clients = false;
+                // Keep the entry and its result for a moment longer.
                 entry.expires = entry.expires.max(now + RESULT_LIFETIME);
             }
         }
     }
 
-    /// Resets the backoff of a frontend's listener probes, so that failed backends are probed at the shortest interval
-    /// again.
+    /// Resets the backoff of a frontend's connect probes, so that its failed backends are probed at the shortest
+    /// interval again.
     ///
-    /// In a rolling restart, the previous server may be back when the next one stops. That must be known before the
-    /// refused clients retransmit.
-    pub(super) fn reset_backoff(&mut self, port: Port, now: Instant) {
-        for (_, entry) in self.entries.iter_mut().filter(|((other, _), _)| *other == port) {
+    /// This is for rolling restarts: when one server stops, the one before it may be back. That must be known before
+    /// the refused clients retry.
+    pub(super) fn reset_backoff(&mut self, frontend: Port, now: Instant) {
+        for (_, entry) in self.entries.iter_mut().filter(|((other, _), _)| *other == frontend) {
             entry.connect_probe.backoff_start = now;
         }
     }
 
     /// Removes outdated entries from the probe schedule, and then schedules failed probes again.
     ///
-    /// An entry stays only if this host still probes the same backend, and the entry is unexpired or still fails
-    /// clients.
+    /// An entry stays only if this host is still responsible for the same backend. It must also be unexpired, unless
+    /// both its probe and real clients fail.
     pub(super) fn prune_entries_and_retry_probes(&mut self, inputs: &Inputs, now: Instant) {
         let ports: BTreeSet<Port> = self.entries().map(|(port, _)| port).collect();
         self.forget_outdated_traces(inputs, &ports, now);
@@ -545,7 +558,7 @@ impl Schedule {
         }
         self.entries.retain(|target, entry| {
             let is_unchanged = own_backends.get(target) == Some(&entry.backend);
-            is_unchanged && (now < entry.expires || entry.is_alarm())
+            is_unchanged && (now < entry.expires || entry.do_probe_and_clients_fail())
         });
 
         self.repeat_probes(now);
@@ -556,11 +569,10 @@ impl Schedule {
         for ((port, _), entry) in &mut self.entries {
             // The backend has refused a client, and the eBPF programs have dropped the reset so that the client
             // retries.
-            if entry.has_dropped_reset {
+            if entry.has_unprobed_refusal {
                 entry.connect_probe.schedule_if_older_than(URGENT_INTERVAL, now);
             }
-            // Both the backend's probe and real clients fail.
-            if entry.is_alarm() {
+            if entry.do_probe_and_clients_fail() {
                 entry.repeat_failed_probe(*port, now);
             }
         }
@@ -597,10 +609,10 @@ impl Schedule {
         for (port, entry) in due {
             entry.connect_probe.phase = Phase::Running;
             // This run covers the refusals so far, so they call for no further probe.
-            entry.has_dropped_reset = false;
-            let has_refused = std::mem::take(&mut entry.has_refused);
+            entry.has_unprobed_refusal = false;
+            let has_refused_most_clients = std::mem::take(&mut entry.has_refused_most_clients);
             let has_failed = matches!(entry.connect_probe.result, Some(Err(_)));
-            let is_expected_to_fail = has_refused || has_failed;
+            let is_expected_to_fail = has_refused_most_clients || has_failed;
             started.push((port, entry.backend, is_expected_to_fail));
         }
         started
@@ -641,9 +653,9 @@ impl Schedule {
         due.into_iter().take(limit)
     }
 
-    /// Records the result of a listener probe, which connects to the backend, unless the schedule has stopped waiting
+    /// Records the result of a connect probe, which connects to the backend, unless the schedule has stopped waiting
     /// for it. Returns whether the backend has recovered from a failure of that probe.
-    pub(super) fn finish_listener(
+    pub(super) fn finish_connect_probe(
         &mut self,
         target: Target,
         result: Result<(), Fault>,
@@ -665,7 +677,10 @@ impl Schedule {
     }
 
     /// Records the result of a packet trace, unless the schedule has stopped waiting for it or a second trace must
-    /// confirm it. Returns whether it replaces the verdict of a backend that was failing.
+    /// confirm it.
+    ///
+    /// Returns whether a failing backend has got a different verdict, so that the caller can forget its earlier failed
+    /// handshakes.
     pub(super) fn finish_trace(
         &mut self,
         target: Target,
@@ -683,8 +698,8 @@ impl Schedule {
             return false;
         }
 
-        // A firewall's allow list is recognised only while one of its clients is connected. Otherwise the same rule
-        // yields `Restricted`, so keep the earlier, more precise verdict.
+        // A firewall rule is recognised as an allow list only while a client on that list is connected. At other times
+        // it looks like any restriction, so keep the earlier, more precise verdict.
         if let Verdict::Restricted(fault) = &evidence.verdict
             && entry.trace_verdict() == Some(&Verdict::AllowList(fault.clone()))
         {

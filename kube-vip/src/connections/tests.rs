@@ -121,7 +121,7 @@ fn a_failing_backend_is_probed_until_it_answers_a_probe_or_a_client() {
     assert!(schedule.evidence_for_report().is_empty());
     for _ in 0..100 {
         assert_eq!(schedule.take_due_connect_probes(8).len(), 1);
-        schedule.finish_listener((port(), address(0)), Err(Fault::Refused), now);
+        schedule.finish_connect_probe((port(), address(0)), Err(Fault::Refused), now);
         now += Duration::from_secs(61);
         schedule.prune_entries_and_retry_probes(&inputs, now);
     }
@@ -158,10 +158,10 @@ impl ClosedPort {
     fn probes_in(&mut self, seconds: u32) -> usize {
         let mut probes = 0;
         for _ in 0..4 * seconds {
-            self.schedule.end_alarms(|_| self.is_excluded, self.now);
+            self.schedule.expire_client_failures(|_| self.is_excluded, self.now);
             self.schedule.prune_entries_and_retry_probes(&self.inputs, self.now);
             probes += self.schedule.take_due_connect_probes(8).len();
-            self.schedule.finish_listener((port(), address(0)), Err(Fault::Refused), self.now);
+            self.schedule.finish_connect_probe((port(), address(0)), Err(Fault::Refused), self.now);
             self.now += Duration::from_millis(250);
         }
         probes
@@ -298,7 +298,7 @@ fn the_start_of_a_flood_is_not_taken_for_real_clients() {
 fn only_a_majority_of_failures_raises_a_suspicion() {
     assert_eq!(count(&[[9, 6, 2, 1]]), (vec![Some(Behaviour::Answers)], [2, 1, 2, 4]));
     assert_eq!(count(&[[9, 4, 4, 5]]).0, [Some(Behaviour::Refuses)]);
-    assert_eq!(count(&[[9, 1, 1, 0], [0; 4]]).0, [None, Some(Behaviour::Ignores)]);
+    assert_eq!(count(&[[9, 1, 1, 0], [0; 4]]).0, [None, Some(Behaviour::IgnoresClients)]);
 }
 
 #[test]
@@ -316,15 +316,10 @@ fn a_flood_of_withheld_refusals_causes_five_probes_a_second() {
 
     let mut probes = 0;
     for _ in 0..1000 {
-        schedule.request_probes(
-            port(),
-            backend,
-            Reason::ClientsFail(Behaviour::RefusalWithheld),
-            now,
-        );
+        schedule.request_probes(port(), backend, Reason::ClientsFail(Behaviour::ResetDropped), now);
         schedule.prune_entries_and_retry_probes(&inputs, now);
         probes += schedule.take_due_connect_probes(8).len();
-        schedule.finish_listener((port(), address(0)), Ok(()), now);
+        schedule.finish_connect_probe((port(), address(0)), Ok(()), now);
         now += Duration::from_millis(1);
     }
     assert_eq!(probes, 5);
@@ -343,7 +338,7 @@ fn a_refusing_frontend_is_released_when_outlier_detection_is_turned_off() {
     Arc::make_mut(&mut inputs.config).outlier_detection = false;
     let released = Verdicts::merge(&inputs, HOSTS.into_iter().zip(&reports));
     assert_ne!(released, refusing);
-    assert_eq!(released.clone().carry_over_all_refusing_marks(&inputs, &refusing), released);
+    assert_eq!(released.clone().keep_ports_where_all_refuse(&inputs, &refusing), released);
 }
 
 /// The verdicts that a host reports after each of these traces of a Pod whose clients fail.
@@ -356,9 +351,9 @@ fn reported_after(traces: &[Verdict]) -> Vec<Verdict> {
 
     let mut reported = Vec::new();
     for verdict in traces {
-        schedule.request_probes(port(), pod, Reason::ClientsFail(Behaviour::Ignores), now);
+        schedule.request_probes(port(), pod, Reason::ClientsFail(Behaviour::IgnoresClients), now);
         schedule.take_due_connect_probes(1);
-        schedule.finish_listener(target, Ok(()), now);
+        schedule.finish_connect_probe(target, Ok(()), now);
 
         assert_eq!(schedule.start_traces(1, now).len(), 1);
         schedule.finish_trace(target, verdict.clone().into(), now);

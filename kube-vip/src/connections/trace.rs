@@ -100,7 +100,7 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
-    /// Whether a later event may still change it.
+    /// Whether a later netfilter trace event may still change this outcome of a test packet.
     fn may_change(&self) -> bool {
         matches!(self, Self::Unseen | Self::Lost(_) | Self::Queued | Self::Unanswered)
     }
@@ -109,8 +109,8 @@ impl Outcome {
 /// Injects a test packet for each connection attempt, follows it through netfilter with `nftrace`, and returns the
 /// outcomes in the same order. Blocks the thread.
 ///
-/// A temporary nftables table, `table_name`, turns the tracing on. It also keeps the packets from leaving the host,
-/// except for SYNs to `backends`.
+/// A temporary nftables table for each IP version, named `table_name`, turns the tracing on. It also keeps the packets
+/// from leaving the host, except for SYNs to `backends`.
 pub(super) fn run(
     table_name: &str,
     attempts: &[Attempt],
@@ -124,16 +124,16 @@ pub(super) fn run(
     let mut trace = Trace::new(table_name, attempts);
 
     let events = TraceEvents::open()?;
-    let filter = Filter::open()?;
-    // The test packets must seem to arrive from outside, so the eBPF egress program loops them back. It does so only
-    // for frames with the agent's socket priority, which `open_fenced` sets.
+    let netfilter = Filter::open()?;
+    // The test packets must seem to arrive from outside, so the eBPF egress program loops them back. It recognises them
+    // by the socket priority, which the constructor `open_fenced` sets.
     let mut socket = PacketSocket::open_fenced()?;
 
     let (create_tables, delete_tables) = trace.table_changes(backends);
-    filter.change(create_tables)?;
+    netfilter.change(create_tables)?;
     let result = trace.exchange(&events, &mut socket);
     // The tables are deleted even if the trace has failed.
-    filter.change(delete_tables)?;
+    netfilter.change(delete_tables)?;
 
     result?;
     Ok(trace.outcomes)
@@ -271,8 +271,11 @@ impl<'a> Trace<'a> {
         }
     }
 
-    /// Returns two nftables batches: one that creates the temporary table for each IP version that the attempts use,
-    /// and one that deletes those tables. The tables let SYNs through to `backends` only.
+    /// Returns two nftables batches. The first creates a temporary table for each IP version that the test packets use,
+    /// and the second deletes those tables.
+    ///
+    /// The tables turn on tracing for the test packets, which they recognise by `self.marker`. They also keep those
+    /// packets from leaving the host, except for test SYNs to `backends`.
     fn table_changes(&self, backends: &[IpAddr]) -> (Batch, Batch) {
         let mut creation = Batch::new();
         let mut removal = Batch::new();

@@ -33,13 +33,14 @@ impl UnroutedClients {
         }
     }
 
-    /// Forgets old clients, and those for which `is_resolved` holds.
-    pub(super) fn prune(&mut self, is_resolved: impl Fn(Port, IpAddr) -> bool, now: Instant) {
+    /// Forgets the unrouted clients whose entry has expired, or which the caller reports as `is_obsolete`.
+    pub(super) fn prune(&mut self, is_obsolete: impl Fn(Port, IpAddr) -> bool, now: Instant) {
         self.by_port
-            .retain(|port, (client, expires)| now < *expires && !is_resolved(*port, *client));
+            .retain(|port, (client, expires)| now < *expires && !is_obsolete(*port, *client));
     }
 
+    /// Returns each frontend with its latest client to which this host has no route.
     pub(super) fn list(&self) -> Vec<(Port, IpAddr)> {
-        self.by_port.iter().map(|(port, (client, _))| (*port, *client)).collect()
+        self.by_port.iter().map(|(port, (client, _expires))| (*port, *client)).collect()
     }
 }

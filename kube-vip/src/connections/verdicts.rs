@@ -60,14 +60,17 @@ impl Verdicts {
         if let Some(fault) = &report.fault {
             self.faulty_nodes.insert(host.to_owned(), fault.clone());
         }
-        self.has_working_peer |= report.forwards && host != inputs.host();
+        let can_forward_to_pods = report.forwards;
+        self.has_working_peer |= can_forward_to_pods && host != inputs.host();
 
         for ((port, address), evidence) in &report.verdicts {
             let backends = backend_cache.entry(*port).or_insert_with(|| inputs.backends(*port));
             if let Some(backend) = backends.get(address)
                 && inputs.prober(*port, backend) == host
             {
+                // A judgement is the reported evidence, plus its effect on balancing, which is decided later.
                 let judgement = Judgement::new(*backend, host, evidence.clone());
+                // `alarms` lists the frontends where real clients fail too.
                 let affects_clients = report.alarms.contains(port);
                 self.add(*port, judgement, affects_clients);
             }
@@ -87,17 +90,19 @@ impl Verdicts {
             let backend_count =
                 backend_cache.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
 
-            // A failed probe alone excludes nothing. `failing_ports` has the frontends where real clients fail too.
+            // Exclusion needs real clients to fail too, which `failing_ports` records.
             let may_exclude = self.failing_ports.contains_key(port) && inputs.may_exclude(*port);
-            // A backend is excluded if another one passes the probe that it fails. The limit of half keeps an overload
+            // Exclude the failing backends, provided that another one does better. The limit of half keeps an overload
             // from excluding one backend after another.
             let max_exclusions = may_exclude.then_some(backend_count / 2);
             compare_and_exclude(judgements, max_exclusions);
             if inputs.has_session_affinity(*port) {
                 keep_pods_with_sessions(judgements);
             }
+            // An unrouted Pod that was not excluded gets a milder verdict if the VIP's owner can serve its clients.
             revise_verdicts_of_unrouted_pods(inputs, *port, judgements, unrouted);
 
+            // This mark gets all of the refusing backends excluded, so it too needs `may_exclude`.
             let all_refuse = count_refusing(judgements) == backend_count;
             if may_exclude && all_refuse {
                 self.all_refusing_ports.insert(*port);
@@ -107,21 +112,20 @@ impl Verdicts {
 
     /// Stores the `judgement` of one of the port's backends.
     ///
-    /// If the backend has a fault and real clients fail too (`affects_clients`), the port is added to `failing_ports`,
-    /// along with whether it takes a packet trace to detect one of its faults.
+    /// If the backend has a fault and real clients fail too (`affects_clients`), the port is added to `failing_ports`.
     fn add(&mut self, port: Port, judgement: Judgement, affects_clients: bool) {
         if affects_clients && let Some(fault) = judgement.evidence.blocking_fault() {
-            *self.failing_ports.entry(port).or_default() |= fault.needs_trace();
+            let any_fault_needs_trace = self.failing_ports.entry(port).or_default();
+            *any_fault_needs_trace |= fault.needs_trace();
         }
         self.ports.entry(port).or_default().insert(judgement.backend.address, judgement);
     }
 
-    /// Gives a verdict to the Pods whose node has no route to some client, while the VIP's owner has one. Returns those
-    /// Pods.
+    /// Marks as failing the Pods whose node has no route to some client, while the VIP's owner has one. Returns those
+    /// Pods. Also sets `has_returned_flows` if this host is that owner.
     ///
-    /// Their node sends such a client's packets back to the owner. The owner can serve the client, but must then
-    /// masquerade it, or put extra load on the owner's own Pods. So the Pod is marked as failing, to get it excluded if
-    /// possible.
+    /// Such a node sends the client's packets back to the owner. Serving them there costs masquerading, or extra load
+    /// on the owner's own Pods, so it is better to exclude the Pod.
     fn add_unrouted_pods(
         &mut self,
         inputs: &Inputs,
@@ -136,9 +140,8 @@ impl Verdicts {
 
                 self.mark_pods_unrouted(inputs, port, host, &mut pods);
 
-                // If this host owns the VIP, it gets the returned packets, and serves flows that the table assigns to a
-                // peer.
-                let vip_owner = inputs.entry_host(port);
+                // The returned packets arrive at the VIP's owner.
+                let vip_owner = inputs.vip_owner_or_self(port);
                 let is_owner = vip_owner == inputs.host();
                 self.has_returned_flows |= is_owner;
             }
@@ -158,7 +161,7 @@ impl Verdicts {
         // `Fails` gets a Pod excluded from load balancing, which would end its UDP sessions. So UDP gets a milder
         // verdict, provided that the VIP's owner can serve those clients.
         let verdict = if port.is_udp() {
-            verdict_if_pod_stays_in_use(inputs, port)
+            verdict_for_unrouted_pod(inputs, port)
         } else {
             Verdict::Fails(Fault::NoDefaultRoute)
         };
@@ -180,15 +183,11 @@ impl Verdicts {
     ///
     /// A backend that has just joined the frontend has no verdict yet. Without this, it would lift the mark, and the
     /// refusing backends would get connections again.
-    pub(super) fn carry_over_all_refusing_marks(
-        mut self,
-        inputs: &Inputs,
-        previous: &Self,
-    ) -> Self {
+    pub(super) fn keep_ports_where_all_refuse(mut self, inputs: &Inputs, previous: &Self) -> Self {
         for port in &previous.all_refusing_ports {
-            // `of` yields the probed backends of a frontend, with their verdicts.
-            let all_refuse =
-                self.of(*port).all(|(_, verdict)| *verdict == Verdict::Fails(Fault::Refused));
+            let all_refuse = self
+                .of(*port)
+                .all(|(_backend, verdict)| *verdict == Verdict::Fails(Fault::Refused));
             // As when the mark was set, real clients must fail too, and excluding backends must be allowed.
             if all_refuse && self.failing_ports.contains_key(port) && inputs.may_exclude(*port) {
                 self.all_refusing_ports.insert(*port);
@@ -197,7 +196,8 @@ impl Verdicts {
         self
     }
 
-    /// The frontends whose clients fail, each with whether the cause lies on the clients' path.
+    /// Returns the frontends where both a probe and real clients fail. The flag, `needs_trace`, is true if it takes a
+    /// packet trace to see the fault.
     pub(crate) fn alarms(&self) -> impl Iterator<Item = (Port, bool)> {
         self.failing_ports.iter().map(|(port, needs_trace)| (*port, *needs_trace))
     }
@@ -226,6 +226,7 @@ impl Verdicts {
         self.judgements(port).map(|(address, judgement)| (*address, &judgement.evidence.verdict))
     }
 
+    /// Returns the port's probed backends, each with its judgement: the probe's result, and its effect on balancing.
     fn judgements(&self, port: Port) -> impl Iterator<Item = (&SocketAddr, &Judgement)> {
         self.ports.get(&port).into_iter().flatten()
     }
@@ -251,11 +252,12 @@ impl Verdicts {
         affects_backend_selection || falls_back_to_proxy || is_on_faulty_node
     }
 
-    /// The frontends with a backend that fails, and did not in `previous`.
+    /// Returns the frontends where real clients fail, and where a backend fails its probe that did not in `previous`.
     pub(super) fn ports_with_new_failure(&self, previous: &Self) -> Vec<Port> {
         let mut ports = Vec::new();
-        for (port, _) in self.alarms() {
-            let has_new_failure = self.of(port).any(|(backend, verdict)| {
+        for (port, _needs_trace) in self.alarms() {
+            let mut backend_verdicts = self.of(port);
+            let has_new_failure = backend_verdicts.any(|(backend, verdict)| {
                 let old_failure = previous.verdict(port, backend).and_then(Verdict::failure);
                 verdict.failure().is_some() && old_failure.is_none()
             });
@@ -335,8 +337,8 @@ impl Verdicts {
             return None;
         }
 
-        // The plan may have changed since the verdicts were made, so make sure that some backend remains: one with an
-        // effective weight (`share`) and a forwarding path (`way`).
+        // The plan may have changed since the probes, so make sure that some backend remains that has a weight and is
+        // reachable.
         let has_usable_backend = backends
             .values()
             .any(|backend| backend.share() > 0 && !matches!(backend.way, ForwardingPath::None(_)));
@@ -349,10 +351,10 @@ impl Verdicts {
         Some(Frontend { backends, pods: None, delegated: None, ..planned.clone() })
     }
 
-    /// Replaces the backends of a frontend where all those in use refuse connections.
+    /// Swaps the excluded and the active `backends` of a frontend whose active ones all refuse connections.
     ///
-    /// Every probed backend is excluded, since all of them refuse. Their place goes to the fallback backends, which a
-    /// connect-only health check has excluded, but which may have recovered since.
+    /// Every probed backend is excluded. The fallback backends are put back into use: they have failed a TCP health
+    /// check, but may have recovered since.
     fn switch_to_fallback_backends(
         &self,
         inputs: &Inputs,
@@ -420,10 +422,8 @@ impl Verdicts {
     }
 }
 
-/// Replaces the verdict of each `unrouted` Pod that is not excluded from new connections.
-///
-/// Such a Pod's node has no route to some clients. The new verdict depends on whether the VIP's owner can serve those
-/// clients instead.
+/// Replaces the verdict of each `unrouted` Pod, whose node has no route to some clients, unless the Pod is excluded
+/// from new connections.
 fn revise_verdicts_of_unrouted_pods(
     inputs: &Inputs,
     port: Port,
@@ -431,8 +431,9 @@ fn revise_verdicts_of_unrouted_pods(
     unrouted: &BTreeSet<Target>,
 ) {
     for (address, judgement) in judgements {
-        if unrouted.contains(&(port, *address)) && judgement.effect != Effect::Excluded {
-            judgement.evidence.verdict = verdict_if_pod_stays_in_use(inputs, port);
+        let stays_in_use = judgement.effect != Effect::Excluded;
+        if unrouted.contains(&(port, *address)) && stays_in_use {
+            judgement.evidence.verdict = verdict_for_unrouted_pod(inputs, port);
         }
     }
 }
@@ -450,12 +451,14 @@ fn owner_has_route(
     port: Port,
     client: IpAddr,
 ) -> bool {
-    let owners_report = reports.iter().find(|(host, _)| *host == inputs.entry_host(port));
+    let owners_report = reports.iter().find(|(host, _)| *host == inputs.vip_owner_or_self(port));
     owners_report.is_some_and(|(_, report)| report.routed_clients.contains(&client))
 }
 
-/// If a firewall lets clients reach one of the local backends only through the service proxy (kube-proxy), returns a
-/// copy of the `planned` frontend that is left ("delegated") to that proxy, with the firewall rule as the cause.
+/// Hands a frontend over to the service proxy (kube-proxy), if a firewall lets clients reach a local backend only that
+/// way.
+///
+/// Returns a copy of `planned` that names the firewall rule as the cause, or `None` if there is no such backend.
 fn delegate_for_firewall(
     inputs: &Inputs,
     port: Port,
@@ -469,7 +472,7 @@ fn delegate_for_firewall(
             let cause = fault.describe(inputs.name(port), port, backend, host).summary();
             return Some(Frontend {
                 delegated: Some(cause.into()),
-                ..with_proxy(inputs, port, planned)
+                ..with_proxy_as_only_backend(inputs, port, planned)
             });
         }
     }
@@ -479,8 +482,9 @@ fn delegate_for_firewall(
 /// Returns a copy of the `planned` frontend that sends all new connections to this host's service proxy.
 ///
 /// The real backends stay with weight 0. The proxy is represented by a local backend at the frontend's own address.
-fn with_proxy(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
-    let mut backends = planned.served_by().into_owned();
+fn with_proxy_as_only_backend(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
+    let all_backends = planned.served_by();
+    let mut backends = all_backends.into_owned();
     for backend in backends.values_mut() {
         backend.weight = 0;
     }
@@ -488,19 +492,20 @@ fn with_proxy(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
     let weight = 1;
     let proxy = plan::Backend::new(Some(inputs.host().into()), weight, ForwardingPath::Here);
     backends.insert(port.address(), proxy);
+    // `backends` includes the Service's Pods, so their separate list is dropped.
     Frontend { backends, pods: None, ..planned.clone() }
 }
 
-/// The verdict on a Pod whose node has no route to some clients, and sends their packets back to the VIP's owner. It
-/// depends on whether the owner can serve those clients instead.
-fn verdict_if_pod_stays_in_use(inputs: &Inputs, port: Port) -> Verdict {
+/// Returns the verdict on a Pod whose node has no route to some clients. The node sends those clients' packets back to
+/// the VIP's owner, so the verdict depends on whether the owner can serve them.
+fn verdict_for_unrouted_pod(inputs: &Inputs, port: Port) -> Verdict {
     // The owner's service proxy can serve those clients from any Pod.
     if inputs.service(port).is_some() && !inputs.has_local_policy(port) {
         return Verdict::NeedsProxy(Fault::NoDefaultRoute);
     }
 
     // Otherwise only a backend on the owner itself can serve them.
-    let owner = Some(inputs.entry_host(port));
+    let owner = Some(inputs.vip_owner_or_self(port));
     let owner_has_backend =
         inputs.backends(port).values().any(|backend| backend.node.as_deref() == owner);
     if owner_has_backend {

@@ -37,7 +37,7 @@ struct Shared {
     verdicts: watch::Sender<Arc<Verdicts>>,
     /// Notified when the verdicts call for another plan.
     changed: Notify,
-    backend_reset_dropped: Arc<Notify>,
+    refusal_signal: Arc<Notify>,
     counts: Mutex<Counts>,
 }
 
@@ -57,27 +57,27 @@ impl Shared {
 impl Monitor {
     /// Creates the monitor of failing connections. Returns its handle, and its background task for the caller to spawn.
     ///
-    /// `counters` are the handshake counters of the eBPF programs, and `bulletin` is the channel on which the hosts
+    /// `counters` are the handshake counters of the eBPF programs, and `peer_channel` is the channel on which the hosts
     /// exchange their probe results.
     pub(crate) fn new(
         view: &View,
         links: watch::Receiver<Links>,
         counters: Option<Arc<HandshakeCounters>>,
-        bulletin: Option<Bulletin>,
+        peer_channel: Option<Bulletin>,
     ) -> (Self, impl Future<Output = ()> + use<>) {
-        let has_peers = bulletin.is_some();
+        let has_peers = peer_channel.is_some();
         let inputs = Inputs::new(view, &DataPlane::default(), has_peers);
         let shared = Arc::new(Shared {
             inputs: watch::Sender::new(Arc::new(inputs)),
             verdicts: watch::Sender::default(),
             changed: Notify::new(),
-            backend_reset_dropped: Arc::default(),
+            refusal_signal: Arc::default(),
             counts: Mutex::default(),
         });
 
         let (requests, received) = mpsc::channel(MAX_REQUESTS);
-        let task = Task::new(Arc::clone(&shared), links, counters, bulletin);
-        // The task publishes its latest verdicts in `shared`. The handle's own copy is the one that the plan follows.
+        let task = Task::new(Arc::clone(&shared), links, counters, peer_channel);
+        // Plans use the handle's own copy of the verdicts. That starts empty, and `adopt_verdicts` updates it.
         (Self { shared, requests, verdicts: Arc::default() }, task.run(received))
     }
 
@@ -99,7 +99,7 @@ impl Monitor {
     /// Notify it when a backend has refused a connection, and the eBPF programs have dropped the reset so that the
     /// client retries.
     pub(crate) fn refusal_signal(&self) -> Arc<Notify> {
-        Arc::clone(&self.shared.backend_reset_dropped)
+        Arc::clone(&self.shared.refusal_signal)
     }
 
     pub(crate) fn inputs(&self) -> Arc<Inputs> {
@@ -142,10 +142,12 @@ impl Monitor {
         self.shared.counts().totals(backend)
     }
 
-    /// Why this node forwards to no Pod.
+    /// If this node cannot forward connections to any Pod, returns the status condition that says why.
     pub(crate) fn node_fault(&self) -> Option<Condition> {
         let inputs = self.inputs();
-        Some(self.verdicts().faulty_nodes.get(inputs.host())?.of_node(inputs.host()))
+        let verdicts = self.verdicts();
+        let fault = verdicts.faulty_nodes.get(inputs.host())?;
+        Some(fault.of_node(inputs.host()))
     }
 
     /// Returns the warning or error to show for a backend, if any. It describes the result (verdict) of the backend's

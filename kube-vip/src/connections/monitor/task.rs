@@ -39,7 +39,7 @@ const REPORT_LIFETIME: Duration = Duration::from_millis(3500);
 const BATCH_WINDOW: Duration = Duration::from_millis(20);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_LISTENER_PROBES: usize = 128;
+const MAX_CONNECT_PROBES: usize = 128;
 const MAX_TRACED_BACKENDS: usize = 128;
 const TRACE_PAUSE: Duration = Duration::from_millis(250);
 
@@ -48,7 +48,7 @@ const COMPARISON_BACKENDS: usize = 2;
 const FORWARDING_SAMPLES: usize = 8;
 
 /// The entries of removed backends are deleted after at most this many readings.
-const AUDIT_INTERVALS: u32 = 40;
+const TICKS_PER_CLEANUP: u32 = 40;
 
 /// After this long without a new connection, the counters are read only once a round.
 const IDLE_AFTER: Duration = rounds(10.0);
@@ -63,7 +63,7 @@ pub(super) struct Task {
     unrouted: UnroutedClients,
     /// The contents of `NO_RETRY`; `None` while they may be an earlier agent's.
     no_retry_map_contents: Option<BTreeSet<TransportAddr>>,
-    listener_probes: JoinSet<(Target, Result<(), Fault>)>,
+    connect_probes: JoinSet<(Target, Result<(), Fault>)>,
     /// At most one, because all use the same table.
     traces: JoinSet<Vec<(Target, Evidence)>>,
     next_trace: Instant,
@@ -78,9 +78,9 @@ pub(super) struct Task {
     /// Why this node forwards to no Pod, as [`Self::check_forwarding`] has last found.
     node_fault: Option<Fault>,
     /// This node tells its peers that it forwards, in answer to a peer that does not.
-    reports_forwarding: bool,
-    /// The last call of [`Self::reconcile`] had nothing to do.
-    had_no_work: bool,
+    tells_peers_it_forwards: bool,
+    /// The last call of [`Self::reconcile`] had something to do. True before the first call.
+    had_work_at_last_reconcile: bool,
     /// The sum of all opened connections, and when it last changed.
     total_connections: u64,
     last_connection_time: Instant,
@@ -112,9 +112,10 @@ impl Task {
             schedule: Schedule::default(),
             refusals: Refusals::default(),
             unrouted: UnroutedClients::default(),
-            // The eBPF map `NO_RETRY` may still have the entries of an earlier agent, so its contents are unknown.
+            // The eBPF map `NO_RETRY` lists the frontends whose clients get refusals at once. It may still have an
+            // earlier agent's entries, so its contents are unknown.
             no_retry_map_contents: None,
-            listener_probes: JoinSet::new(),
+            connect_probes: JoinSet::new(),
             traces: JoinSet::new(),
             next_trace: Instant::now(),
             peer_reports: BTreeMap::new(),
@@ -123,8 +124,8 @@ impl Task {
             doctor_requests: BTreeMap::new(),
             doctor_start_times: BTreeMap::new(),
             node_fault: None,
-            reports_forwarding: false,
-            had_no_work: false,
+            tells_peers_it_forwards: false,
+            had_work_at_last_reconcile: true,
             total_connections: 0,
             last_connection_time: Instant::now(),
         }
@@ -134,7 +135,7 @@ impl Task {
     /// [`Self::reconcile`] handles shortly afterwards, together with whatever else has arrived by then.
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut next_tick = Instant::now();
-        let mut ticks_since_audit = 0;
+        let mut ticks_since_cleanup = 0;
         let mut next_reconcile = None;
 
         loop {
@@ -142,8 +143,8 @@ impl Task {
             let needs_reconcile = tokio::select! {
                 // The tick is aligned with the agent's other periodic work, to save wakeups.
                 () = sleep_until(beat::nearest(next_tick)) => {
-                    ticks_since_audit = (ticks_since_audit + 1) % AUDIT_INTERVALS;
-                    self.tick(ticks_since_audit);
+                    ticks_since_cleanup = (ticks_since_cleanup + 1) % TICKS_PER_CLEANUP;
+                    self.tick(ticks_since_cleanup);
                     next_tick = self.next_tick(next_tick);
                     false
                 }
@@ -153,20 +154,21 @@ impl Task {
                     false
                 }
                 // A backend has refused a client, and the eBPF programs have dropped the reset.
-                () = self.shared.backend_reset_dropped.notified() => {
+                () = self.shared.refusal_signal.notified() => {
                     if let Some(reading) = self.read_counters() {
                         self.probe_refusing_backends(&reading);
                     }
                     true
                 }
-                Some(Ok((target, result))) = self.listener_probes.join_next() => {
-                    self.finish_listener_probe(target, result);
+                Some(Ok((target, result))) = self.connect_probes.join_next() => {
+                    self.finish_connect_probe(target, result);
                     true
                 }
                 Some(Ok(results)) = self.traces.join_next() => {
                     self.finish_traces(results);
                     true
                 }
+                // A report needs handling only if it differs from that peer's previous one.
                 Some(Some((host, body))) = peer_report => self.receive_report(host, &body),
                 Some(request) = requests.recv(), if self.doctor_requests.len() < MAX_REQUESTS => {
                     self.add_doctor_request(request);
@@ -184,22 +186,20 @@ impl Task {
 
     /// Does the periodic work: reads the eBPF maps, checks that this node forwards packets, and updates the probes.
     ///
-    /// If `ticks_since_audit` is zero, this tick is an audit, which also deletes stale map entries.
-    fn tick(&mut self, ticks_since_audit: u32) {
-        let is_audit = ticks_since_audit == 0;
-        self.process_counters(is_audit);
-        self.read_unrouted_clients(is_audit);
+    /// If `ticks_since_cleanup` is zero, it also deletes stale map entries.
+    fn tick(&mut self, ticks_since_cleanup: u32) {
+        let is_cleanup_due = ticks_since_cleanup == 0;
+        self.process_counters(is_cleanup_due);
+        self.read_unrouted_clients(is_cleanup_due);
 
         // Forwarding is checked at every other tick. Without work or recent connections, this task is idle and ticks
         // rarely, so it checks every time.
-        if ticks_since_audit.is_multiple_of(2) || self.is_idle() {
+        if ticks_since_cleanup.is_multiple_of(2) || self.is_idle() {
             self.check_forwarding();
         }
 
         // Reconcile while there is something to probe or report, and once more afterwards to clear the last results.
-        let has_work = !self.has_no_work();
-        let had_work = !self.had_no_work;
-        if has_work || had_work {
+        if self.has_work() || self.had_work_at_last_reconcile {
             self.reconcile();
         }
     }
@@ -211,8 +211,8 @@ impl Task {
     }
 
     /// Records whether a backend listens. One that has recovered has its earlier failed handshakes forgotten.
-    fn finish_listener_probe(&mut self, target: Target, result: Result<(), Fault>) {
-        let has_recovered = self.schedule.finish_listener(target, result, Instant::now());
+    fn finish_connect_probe(&mut self, target: Target, result: Result<(), Fault>) {
+        let has_recovered = self.schedule.finish_connect_probe(target, result, Instant::now());
         if has_recovered {
             self.end_failure_streak(target);
         }
@@ -250,7 +250,7 @@ impl Task {
 
     /// Whether the task has no work, and no connection has been opened for a while.
     fn is_idle(&self) -> bool {
-        self.has_no_work() && self.last_connection_time.elapsed() >= IDLE_AFTER
+        !self.has_work() && self.last_connection_time.elapsed() >= IDLE_AFTER
     }
 
     fn inputs(&self) -> Arc<Inputs> {
@@ -281,26 +281,28 @@ impl Task {
         let Some(counters) = &self.counters else { return };
         let ids = self.refusals.update_counts(reading);
         let backends = ids.into_iter().filter_map(|id| counters.backend(id));
-        let behaviours = backends.map(|backend| (backend, Behaviour::RefusalWithheld)).collect();
+        let behaviours = backends.map(|backend| (backend, Behaviour::ResetDropped)).collect();
         self.request_probes(&behaviours);
     }
 
     /// Reads the handshake counters. Clears the failures of backends that answer their clients, and requests probes of
     /// those that refuse or ignore them.
     ///
-    /// If `is_audit`, the counters of all removed backends are deleted too.
-    fn process_counters(&mut self, is_audit: bool) {
+    /// If `is_cleanup_due`, the counters of all removed backends are deleted too.
+    fn process_counters(&mut self, is_cleanup_due: bool) {
         let Some(reading) = self.read_counters() else { return };
+        // A single refusal whose reset the eBPF programs have dropped calls for an urgent probe.
         self.probe_refusing_backends(&reading);
 
         let now = Instant::now();
         self.record_activity(&reading, now);
 
         let Some(counters) = &self.counters else { return };
+        // Beyond that, judge each backend by how it has treated most of its recent clients.
         let mut behaviours = self.shared.counts().update(
             reading,
             |id| resolve_or_remove(counters, id),
-            is_audit,
+            is_cleanup_due,
             now,
         );
         self.clear_failures_of_answering(&behaviours, now);
@@ -358,17 +360,17 @@ impl Task {
         }
     }
 
-    /// Checks whether this node can forward connections to its Pods at all. Sets `node_fault` to the cause if it
-    /// cannot, and `reports_forwarding` if it should tell a faulty peer that it can.
+    /// Checks whether this node can forward connections to its Pods at all. If it cannot, `node_fault` gets the cause.
     ///
     /// The forwarding sysctls are always checked. Sample Pods are probed only if a firewall here stops clients, or if a
-    /// peer reports that it cannot forward and so needs to know whether this node can.
+    /// peer has reported a forwarding fault of its own.
     fn check_forwarding(&mut self) {
         let inputs = self.inputs();
+        // This finds a fault if IP forwarding is off for the VIPs of all Services.
         if let Some(fault) = forwarding::sysctl_fault_of_all_vips(&inputs) {
             let has_pods = forwarding::forwarded_pods(&inputs).next().is_some();
             self.node_fault = has_pods.then_some(fault);
-            self.reports_forwarding = false;
+            self.tells_peers_it_forwards = false;
             return;
         }
 
@@ -376,7 +378,7 @@ impl Task {
         let has_faulty_peer = self.peer_reports.values().any(|(report, _)| report.fault.is_some());
         if !firewall_stops_clients && !has_faulty_peer {
             self.node_fault = None;
-            self.reports_forwarding = false;
+            self.tells_peers_it_forwards = false;
             return;
         }
 
@@ -386,8 +388,9 @@ impl Task {
             SampleResult::AllBlocked(fault) => Some(fault),
         };
 
-        // A faulty peer gives up its addresses only if another node reports that it works.
-        self.reports_forwarding = has_faulty_peer && sample_fault.is_none() && !inputs.is_drained;
+        // A faulty peer gives up its addresses only if it hears from a node that can forward.
+        self.tells_peers_it_forwards =
+            has_faulty_peer && sample_fault.is_none() && !inputs.is_drained;
         // Blocked probes count as this node's fault only if its clients fail too.
         self.node_fault = if firewall_stops_clients { sample_fault } else { None };
     }
@@ -396,7 +399,7 @@ impl Task {
     fn firewall_stops_clients(&self) -> bool {
         self.schedule
             .entries()
-            .any(|(_, entry)| entry.is_alarm() && firewall_fault(entry).is_some())
+            .any(|(_, entry)| entry.do_probe_and_clients_fail() && firewall_fault(entry).is_some())
     }
 
     /// Requests probes of a sample of the local Pods, and returns whether a firewall blocks all of them.
@@ -422,21 +425,21 @@ impl Task {
         }
     }
 
-    /// Whether there is nothing to probe, and nothing to tell the peers: neither a fault, nor that this node forwards.
-    fn has_no_work(&self) -> bool {
-        self.schedule.entries().next().is_none()
-            && self.peer_reports.is_empty()
-            && self.unrouted.is_empty()
-            && self.doctor_requests.is_empty()
-            && self.node_fault.is_none()
-            && !self.reports_forwarding
+    /// Whether there is a backend to probe, a peer's report or a `doctor` request to handle, or something to tell the
+    /// peers.
+    fn has_work(&self) -> bool {
+        let has_backends_to_probe = self.schedule.entries().next().is_some();
+        let has_input = !self.peer_reports.is_empty() || !self.doctor_requests.is_empty();
+        let has_news_for_peers =
+            !self.unrouted.is_empty() || self.node_fault.is_some() || self.tells_peers_it_forwards;
+        has_backends_to_probe || has_input || has_news_for_peers
     }
 
     /// Brings the probe schedule, the verdicts and the report to the peers up to date, and starts the probes that are
     /// due.
     fn reconcile(&mut self) {
         // `tick` reads this flag, to stop calling this function once the work has ended.
-        self.had_no_work = self.has_no_work();
+        self.had_work_at_last_reconcile = self.has_work();
         let inputs = self.inputs();
         let now = Instant::now();
 
@@ -451,10 +454,11 @@ impl Task {
         // The host's firewall may ban some clients on purpose, which is no fault of a backend.
         self.schedule.ignore_banned_clients(&inputs);
 
-        // Repeat the probes of failing backends, and drop those that no longer matter. An alarm (both the probe and
-        // real clients fail) stays on while it diverts clients from the backend.
+        // Repeat the probes of failing backends, and drop those that no longer matter. Old client failures expire,
+        // unless clients are still being diverted from the backend.
         let previous = Arc::clone(&self.shared.verdicts.borrow());
-        self.schedule.end_alarms(|target| previous.has_effect(target), now);
+        let are_clients_diverted = |target| previous.has_effect(target);
+        self.schedule.expire_client_failures(are_clients_diverted, now);
         self.schedule.prune_entries_and_retry_probes(&inputs, now);
 
         // Merge the results of all hosts into new verdicts.
@@ -464,10 +468,10 @@ impl Task {
 
         // Act on the new verdicts.
         self.reply_to_doctor(&report, &verdicts, now);
-        self.update_no_retry_map(&verdicts, now);
-        self.probe_siblings_of_failing_backends(&inputs, &verdicts, now);
+        self.update_frontends_without_retry(&verdicts, now);
+        self.probe_other_backends_for_comparison(&inputs, &verdicts, now);
         self.send_report_to_peers(report, requested_ports, &verdicts, now);
-        self.start_listener_probes(&inputs);
+        self.start_connect_probes(&inputs);
         self.start_traces(&inputs, now);
     }
 
@@ -483,8 +487,9 @@ impl Task {
             self.peer_reports.iter().map(|(host, (report, _))| (host.as_str(), report));
         let all_reports = peer_reports.chain([(inputs.host(), own_report)]);
         let merged = Verdicts::merge(inputs, all_reports);
-        // If all backends of a frontend refused connections, a new backend that is not probed yet must not undo that.
-        let verdicts = Arc::new(merged.carry_over_all_refusing_marks(inputs, previous));
+        // A frontend whose backends all refuse connections stays marked as such, even if it gains a backend that is not
+        // probed yet.
+        let verdicts = Arc::new(merged.keep_ports_where_all_refuse(inputs, previous));
 
         self.shared.verdicts.send_replace(Arc::clone(&verdicts));
         if previous.effects_on_plan() != verdicts.effects_on_plan() {
@@ -533,17 +538,18 @@ impl Task {
     /// Builds this host's report to its peers: its probe results, its routing and forwarding state, and the progress of
     /// `kube-vip doctor` runs. `finished` has the ids of the runs whose probes this host has completed.
     fn own_report(&self, finished: Vec<u32>) -> Report {
-        // An alarm means that both a backend's probe and real clients fail.
-        let failing = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
-        let alarms: BTreeSet<_> = failing.map(|(port, _)| port).collect();
+        let failing =
+            self.schedule.entries().filter(|(_, entry)| entry.do_probe_and_clients_fail());
+        let failing_ports: BTreeSet<_> = failing.map(|(port, _)| port).collect();
         let requests =
             self.doctor_requests.iter().map(|(id, request)| (*id, request.ports.clone()));
 
         Report {
+            // Each backend's probe verdict, along with how its real clients have fared.
             verdicts: self.schedule.evidence_for_report(),
-            alarms: alarms.into_iter().collect(),
+            alarms: failing_ports.into_iter().collect(),
             fault: self.node_fault.clone(),
-            forwards: self.reports_forwarding,
+            forwards: self.tells_peers_it_forwards,
             unrouted_clients: self.unrouted.list(),
             routed_clients: self.routed_clients(),
             requests: requests.collect(),
@@ -551,24 +557,26 @@ impl Task {
         }
     }
 
-    /// For each frontend with a failing backend, probes a few of this host's other backends in the same way.
-    ///
-    /// A backend is excluded only if another one passes the probe that it fails.
-    fn probe_siblings_of_failing_backends(
+    /// For each frontend with a failing backend, probes a few of this host's other backends. A failing backend can be
+    /// excluded only once another one is known to work.
+    fn probe_other_backends_for_comparison(
         &mut self,
         inputs: &Inputs,
         verdicts: &Verdicts,
         now: Instant,
     ) {
-        // An alarm means that both a backend's probe and real clients fail.
+        // `alarms` lists the frontends where both a probe and real clients fail. If it took a packet trace to see the
+        // fault, the other backends are traced too.
         for (port, needs_trace) in verdicts.alarms() {
-            let backends_without_alarm: Vec<_> = inputs
+            let other_backends: Vec<_> = inputs
                 .own_backends(port)
-                .filter(|backend| !self.schedule.get(port, backend).is_some_and(Entry::is_alarm))
+                .filter(|backend| {
+                    !self.schedule.get(port, backend).is_some_and(Entry::do_probe_and_clients_fail)
+                })
                 .take(COMPARISON_BACKENDS)
                 .collect();
 
-            for backend in backends_without_alarm {
+            for backend in other_backends {
                 self.schedule.request_probes(
                     port,
                     backend,
@@ -582,8 +590,8 @@ impl Task {
     /// Collects the clients that the eBPF programs have sent back to the VIP's owner, because this host has no route to
     /// them. Forgets a client once it has a route or its frontend is gone.
     ///
-    /// `is_audit` is set for the periodic cleanup, which also deletes the eBPF map's entries for removed frontends.
-    fn read_unrouted_clients(&mut self, is_audit: bool) {
+    /// If `is_cleanup_due`, it also deletes the eBPF map's entries for removed frontends.
+    fn read_unrouted_clients(&mut self, is_cleanup_due: bool) {
         let inputs = self.inputs();
         let Some(counters) = &self.counters else { return };
         // This is only for clusters with a service proxy (kube-proxy), which serves those clients on the owner.
@@ -592,7 +600,8 @@ impl Task {
         }
 
         let is_frontend_gone = |key: &TransportAddr| !inputs.frontends.contains_key(key);
-        let should_delete_entry = |key: &TransportAddr| is_audit && is_frontend_gone(key);
+        let should_delete_entry = |key: &TransportAddr| is_cleanup_due && is_frontend_gone(key);
+        // This returns the clients since the last call. The predicate only selects the map entries to delete.
         let clients = counters
             .take_unrouted_clients(should_delete_entry)
             .inspect_err(|error| debug!(%error, "failed to read unrouted clients"))
@@ -600,6 +609,7 @@ impl Task {
 
         let now = Instant::now();
         for (key, client) in clients {
+            // The conversion fails only for SCTP, which is never probed.
             if let Some(port) = Port::of(&key) {
                 self.unrouted.add(port, client, now);
             }
@@ -623,7 +633,7 @@ impl Task {
     ///
     /// Normally the programs drop ("withhold") the reset, so that the client retries and reaches another backend. If
     /// the refusing backend stays in use, however, the retry is refused too, and the client has waited for nothing.
-    fn update_no_retry_map(&mut self, verdicts: &Verdicts, now: Instant) {
+    fn update_frontends_without_retry(&mut self, verdicts: &Verdicts, now: Instant) {
         let Some(counters) = &self.counters else { return };
         let refusing_backends_in_use =
             self.schedule.refusing().filter(|target| !verdicts.is_excluded(*target));
@@ -707,12 +717,12 @@ impl Task {
         }
     }
 
-    /// Spawns the due probes that check whether a backend listens, up to [`MAX_LISTENER_PROBES`] at a time.
-    fn start_listener_probes(&mut self, inputs: &Arc<Inputs>) {
-        let free_slots = MAX_LISTENER_PROBES - self.listener_probes.len();
+    /// Spawns the due probes that check whether a backend listens, up to [`MAX_CONNECT_PROBES`] at a time.
+    fn start_connect_probes(&mut self, inputs: &Arc<Inputs>) {
+        let free_slots = MAX_CONNECT_PROBES - self.connect_probes.len();
         for (port, backend, is_suspect) in self.schedule.take_due_connect_probes(free_slots) {
             let inputs = Arc::clone(inputs);
-            self.listener_probes.spawn(async move {
+            self.connect_probes.spawn(async move {
                 let result = listener::probe(&inputs, port, backend, is_suspect).await;
                 let target = (port, backend.address);
                 (target, result)
@@ -871,7 +881,7 @@ async fn complete_evidence(
         matches!(traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
     // The test packets have reached the backend, yet real clients get no answer. A dead gateway has the same effect as
     // a missing route, and `NoDefaultRoute` stands for both.
-    if verdict.is_clean_trace()
+    if verdict.has_trace_reached_backend()
         && fails_real_clients
         && let Some(counters) = counters
         && has_dead_gateway_to_clients(Arc::clone(counters), port, backend).await
@@ -879,7 +889,7 @@ async fn complete_evidence(
         return Verdict::Fails(Fault::NoDefaultRoute).into();
     }
 
-    // This check also follows an inconclusive trace. Only a definite failure skips it.
+    // Unless the trace has already found a definite failure, check whether a local Pod ignores its UDP clients.
     let is_local_pod = backend.is_pod && backend.route == Route::Local;
     if is_local_pod
         && verdict.failure().is_none()
@@ -888,6 +898,7 @@ async fn complete_evidence(
         return Evidence::ignored_clients(verdict);
     }
 
+    // Check whether the service proxy can reach the Pods on other nodes.
     listener::probe_behind_proxy(inputs, port, backend, verdict).await
 }
 

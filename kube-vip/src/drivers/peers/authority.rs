@@ -126,7 +126,7 @@ impl Authority {
     /// Records the current backends of one frontend.
     fn observe_frontend(&mut self, port: TransportAddr, frontend: &Arc<Frontend>) {
         if let Some(history) = self.frontends.get_mut(&port) {
-            history.advance(frontend, &self.snapshot);
+            history.record_version(frontend, &self.snapshot);
             return;
         }
 
@@ -142,16 +142,16 @@ impl Authority {
     /// Whether `host` has, or recently had, the `role` that entitles it to send a replicated record.
     pub(super) fn grants(&self, host: Symbol, role: Role) -> bool {
         match role {
-            Role::PerformsNat(port, server) => self.may_perform_nat(host, port, server),
+            Role::PerformsNat(port, server) => self.accepts_nat_flow_from(host, port, server),
             Role::ServesFrontend(port) => self.may_serve_frontend(host, port),
             Role::RunsBackend(port, server) => self.may_run_backend(host, port, server),
             Role::OwnsVip => self.snapshot.is_owner(host),
         }
     }
 
-    /// Whether to accept the claim of the peer `host` that it translates connections from the frontend `port` to the
-    /// backend `server`. Only the VIP's owner performs NAT, so it must be a current or recent owner.
-    fn may_perform_nat(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
+    /// Whether to accept a replicated NAT flow from the peer `host`. The flow goes from the frontend `port` to the
+    /// backend `server`. Only the VIP's owner performs NAT, so `host` must be a current or recent owner.
+    fn accepts_nat_flow_from(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
         let Some(history) = self.frontends.get(&port) else { return false };
         let (vip, ..) = port;
 
@@ -160,8 +160,9 @@ impl Authority {
             return true;
         }
 
-        // Just after this host has taken over the VIP, accept any sender, because the previous owner may have held it
-        // too briefly for this host to notice. That is safe, since such records never replace an owner's own entries.
+        // The previous owner may have held the VIP too briefly for this host to notice. So just after a takeover,
+        // accept any sender if the backend is known. That is safe, since a replicated flow never replaces one in the
+        // owner's NAT table.
         let is_just_taken_over =
             self.takeover_times.get(&vip).is_some_and(|since| since.elapsed() < TAKEOVER_GRACE);
         is_just_taken_over && history.had_backend(server)
@@ -204,18 +205,24 @@ impl Authority {
             .any(|(owner, lost_at)| *owner == host && lost_at.elapsed() < FORMER_OWNER_GRACE)
     }
 
-    /// Whether a connection of this age began before this agent first saw its frontend.
-    pub(super) fn is_older_than_history(&self, port: &TransportAddr, age: Duration) -> bool {
+    /// Whether a connection of this `age` may have begun before this agent first saw its frontend, `port`.
+    ///
+    /// Ages are imprecise, because they are sent in whole seconds by hosts that apply changes at different times.
+    /// [`SKEW`] allows for that.
+    pub(super) fn predates_first_sighting(&self, port: &TransportAddr, age: Duration) -> bool {
         self.frontends.get(port).is_some_and(|history| history.first_seen.elapsed() < age + SKEW)
     }
 }
 
 impl History {
-    /// Updates a frontend's history to its `next` version, and remembers the backends that this removes, with their
-    /// hosts. Those may still have connections, so peers may still report flows for them.
-    fn advance(&mut self, next: &Arc<Frontend>, snapshot: &MapSnapshot) {
+    /// Makes `next` the current version of the frontend.
+    ///
+    /// The backends that it no longer has are remembered, with their hosts. They may still have connections, for which
+    /// peers may report flows.
+    fn record_version(&mut self, next: &Arc<Frontend>, snapshot: &MapSnapshot) {
         let previous = std::mem::replace(&mut self.current, Arc::clone(next));
-        if backends(&previous).eq(backends(next)) {
+        let has_same_backends = backends(&previous).eq(backends(next));
+        if has_same_backends {
             return;
         }
 
@@ -263,9 +270,10 @@ impl History {
 /// Iterates over all of a frontend's backends, including draining and unreachable ones, without allocating. Each comes
 /// with the name of its host, if that is known.
 fn backends(frontend: &Frontend) -> impl Iterator<Item = (SocketAddr, Option<Symbol>)> {
-    // A Service's Pods are kept apart from the other backends, in one list for both IP families.
-    let pods_of_family = frontend.pods.iter().flat_map(|list| {
-        list.balancer.backends.iter().filter(move |pod| pod.address.is_ipv4() == list.v4)
+    // A Service's Pods are kept apart from the other backends, in the optional `pods`. That lists the Pods of both IP
+    // families, and `v4` says which family this frontend has.
+    let pods_of_family = frontend.pods.iter().flat_map(|pod_list| {
+        pod_list.balancer.backends.iter().filter(move |pod| pod.address.is_ipv4() == pod_list.v4)
     });
     let pod_backends = pods_of_family.map(|pod| (SocketAddr::new(pod.address, pod.port), pod.node));
     frontend.backends.iter().map(|(address, backend)| (*address, backend.node)).chain(pod_backends)

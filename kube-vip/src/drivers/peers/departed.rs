@@ -14,7 +14,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(60);
 
 /// The set of removed frontends.
 pub(super) struct Departed {
-    began: Instant,
+    agent_started: Instant,
     /// Bitmap filter, which may give false positives.
     removed_ports: Box<Filter>,
 }
@@ -38,18 +38,20 @@ struct FrontendChanges {
 }
 
 impl Departed {
+    /// Starts with no removed frontends. They are remembered in a bitmap, which may give false positives.
     pub(super) fn new() -> Self {
-        Self { began: Instant::now(), removed_ports: Box::new(Filter::EMPTY) }
+        Self { agent_started: Instant::now(), removed_ports: Box::new(Filter::EMPTY) }
     }
 
     /// Compares two states of the data plane, remembers the removed frontends, and returns which scans of the flow
     /// tables the change requires:
     ///
-    /// * `needs_location_scan`: local flows may now hash to other hosts, which must be told that they live here.
+    /// * `needs_location_scan`: flows on this host may now hash to other hosts. A scan must tell those hosts to forward
+    ///   the packets here.
     /// * `needs_nat_sync`: this host has taken over a VIP for which it may have NAT flows to replicate.
     pub(super) fn record_changes(&mut self, before: &MapSnapshot, after: &MapSnapshot) -> Effects {
         // A new frontend can have flows only if it has existed before, under this agent or under the previous one.
-        let is_starting = self.began.elapsed() < STARTUP_GRACE;
+        let is_starting = self.agent_started.elapsed() < STARTUP_GRACE;
         let frontends = self.record_frontend_changes(before, after);
         let may_have_old_flows = is_starting || frontends.has_readded;
 
@@ -58,6 +60,7 @@ impl Departed {
         for change in before.vips.changes(&after.vips) {
             let is_taken_over = after.owns(change.key) && !before.owns(change.key);
             let has_existed = change.old.is_some();
+            // A VIP that is new to the plan has no NAT flows, unless they are left from an earlier time.
             needs_nat_sync |= is_taken_over && (may_have_old_flows || has_existed);
 
             if let Some(old) = change.old
@@ -67,7 +70,7 @@ impl Departed {
             }
         }
 
-        // `nodes` maps each host's name to its index in the eBPF map, and `names` is the reverse.
+        // The tables refer to hosts by index. `nodes` and `names` translate between indexes and host names.
         let have_hosts_changed = before.nodes != after.nodes || before.names != after.names;
         let may_have_moved_flows =
             frontends.has_modified || has_changed_owner || have_hosts_changed || may_have_old_flows;

@@ -82,8 +82,8 @@ impl Discovery {
     /// Runs peer discovery until `stopped` fires: opens the peer port, publishes this agent's port and public key in an
     /// annotation of its Node, and keeps the transport (`mesh`) informed of the agents that other Nodes publish.
     ///
-    /// `receiver` handles incoming messages, and `messenger` gets the handle for sending. `identity` has the keys that
-    /// outlast a restart, if any: those of the transport, and the public key for this agent's claims to Leases.
+    /// `receiver` handles incoming messages, and `messenger` gets the handle for sending. `identity` has this agent's
+    /// persistent keys. Without it, the transport uses random ones.
     async fn run(
         mut self,
         messenger: watch::Sender<Option<Messenger>>,
@@ -117,7 +117,8 @@ impl Discovery {
             }
 
             self.update_peer_list(&mesh, &all_nodes, &published);
-            // Publishing the sending handle again signals that the list of peers may have changed.
+            // `post` returns the handle for sending. Publishing it again signals that the list of peers may have
+            // changed.
             let sending_handle = mesh.post();
             messenger.send_replace(Some(sending_handle));
 
@@ -130,15 +131,19 @@ impl Discovery {
         annotation_writer.stop(SHUTDOWN_TIMEOUT).await;
     }
 
-    /// Gives the transport (`mesh`) the agents that other Nodes publish. The list stays empty until the API server
-    /// shows this agent's own annotation, whose latest value is `published`, because peers would reject it until then.
-    fn update_peer_list(&self, mesh: &Mesh, nodes: &Nodes, published: &str) {
+    /// Sets the peers of the transport (`mesh`) to the agents that other Nodes publish. `latest_annotation` is the
+    /// value that this agent wants on its own Node.
+    fn update_peer_list(&self, mesh: &Mesh, nodes: &Nodes, latest_annotation: &str) {
         // Peers need only the public key, so an outdated annotation with the right key will do.
         let own_annotation = match self.own_annotation_in(nodes) {
             Some(stored) if has_own_public_key(stored, mesh) => stored,
-            _ => published,
+            _ => latest_annotation,
         };
-        mesh.know(self.discovered_peers(nodes, own_annotation));
+
+        // The list is empty until the API server shows `own_annotation`, because peers would reject this agent until
+        // then.
+        let peers = self.discovered_peers(nodes, own_annotation);
+        mesh.know(peers);
     }
 
     /// The peer annotation of this agent's Node, as the API server has stored it.
@@ -147,18 +152,21 @@ impl Discovery {
         node.peers.get(self.key).map(String::as_str)
     }
 
-    /// Builds the JSON value of the Node annotation that tells peers how to reach and authenticate this agent. `claims`
-    /// is the public key that signs its claims to Leases.
-    fn annotation(&self, mesh: &Mesh, claims: Option<String>) -> String {
+    /// Builds the JSON value of the Node annotation that tells peers how to reach and authenticate this agent.
+    /// `claim_key` is the public key that signs its claims to Leases.
+    fn annotation(&self, mesh: &Mesh, claim_key: Option<String>) -> String {
         let nodes = self.nodes.borrow();
         let node = nodes.as_ref().and_then(|nodes| nodes.get(&self.node));
         let annotation = PeerAnnotation {
             port: self.port,
             key: mesh.key(),
+            // The number of Lease shards.
             leases: self.leases,
+            // `addresses` has the local addresses that the Node object does not list, and `internal` those that it
+            // does.
             addresses: self.addresses.borrow().clone(),
             internal: node.map(|node| node.addresses.clone()).unwrap_or_default(),
-            claims,
+            claims: claim_key,
         };
         serde_json::to_string(&annotation).expect("the annotation serializes to JSON")
     }
@@ -177,11 +185,12 @@ impl Discovery {
     /// Reads from a Node's annotation how to reach its agent: the public key, and the port at each of the Node's
     /// addresses that is not a VIP. Returns `None` if the annotation is missing or invalid.
     fn peer_on(&self, name: &str, node: &Node) -> Option<Host> {
-        let PeerAnnotation { port, key, .. } =
-            serde_json::from_str(node.peers.get(self.key)?).ok()?;
+        let annotation_key = self.key;
+        let annotation = node.peers.get(annotation_key)?;
+        let PeerAnnotation { port, key: public_key, .. } = serde_json::from_str(annotation).ok()?;
         let addresses = node.addresses.iter().filter(|address| !self.vips.contains(address));
         let addresses = addresses.map(|address| (*address, port).into()).collect();
-        Some(Host { name: name.to_owned(), key, addresses })
+        Some(Host { name: name.to_owned(), key: public_key, addresses })
     }
 
     /// Opens the port for peer connections. Retries until it can be bound, since a previous agent may still be shutting
@@ -222,9 +231,10 @@ impl DiscoveryTask {
         self.last_error.borrow().clone()
     }
 
-    /// Removes the annotation and stops discovery.
+    /// Stops the discovery task, which then removes this agent's annotation from its Node.
     pub(super) async fn stop(mut self) {
         let _ = self.stop_signal.send(());
+        // The set has only that task, which spends up to `SHUTDOWN_TIMEOUT` on the removal.
         let _ = timeout(2 * SHUTDOWN_TIMEOUT, self.tasks.join_next()).await;
     }
 }

@@ -34,8 +34,10 @@ impl Receiver for Inbox {
     }
 }
 
-/// Runs a check after each change of VIP owners or backends: records that were held back, because their sender was not
-/// authorized to send them, may have become acceptable.
+/// Rechecks the held-back (quarantined) records after each change of the data plane.
+///
+/// A peer may send a record only if it owns the VIP or runs the backend in question. So a change of owners or backends
+/// can make its earlier records acceptable.
 pub(super) async fn recheck_quarantines(shared: Arc<Shared>) {
     let mut snapshot = shared.snapshot.subscribe();
     loop {
@@ -50,8 +52,8 @@ pub(super) async fn recheck_quarantines(shared: Arc<Shared>) {
 impl Shared {
     /// Handles one encoded message from the peer `from`, and returns the response.
     ///
-    /// A record is held back in a quarantine until its sender is authorized. If the quarantine has dropped records that
-    /// became acceptable later, the response makes the peer send everything again (a resync).
+    /// Records that the peer is not yet authorized to send wait in a quarantine. If some were lost there, the response
+    /// asks the peer to send everything again (a resync).
     fn respond(&self, from: &str, body: &[u8]) -> Response {
         let mut quarantines = self.quarantines();
         let quarantine = quarantines.entry(from.to_owned()).or_default();
@@ -66,7 +68,7 @@ impl Shared {
         let outcome = match Message::decode(body) {
             Ok(message) => self
                 .handle_message(from, message, quarantine)
-                .unwrap_or_else(|error| log_write_error(from, &error)),
+                .unwrap_or_else(|error| log_and_retry_later(from, &error)),
             Err(error) => {
                 tracing::warn!(from, %error, "failed to decode a replication message");
                 Outcome::Unsupported
@@ -78,7 +80,8 @@ impl Shared {
         }
 
         // The incarnation identifies this run of the agent. When it changes, a peer of any version assumes a restart
-        // and resends everything. So a resync is requested by changing it.
+        // and resends everything. So adding the number of resyncs requests one: `take_resync_request` has counted it
+        // above.
         let incarnation = self.incarnation.wrapping_add(quarantine.resyncs());
         Response { outcome, incarnation }
     }
@@ -91,7 +94,7 @@ impl Shared {
                 quarantine.release_authorized(|role| self.authority().grants(from.into(), role));
             let outcome = self
                 .write_records(from, records)
-                .unwrap_or_else(|error| log_write_error(from, &error));
+                .unwrap_or_else(|error| log_and_retry_later(from, &error));
             if outcome == Outcome::RetryLater {
                 quarantine.request_resync();
             }
@@ -129,12 +132,14 @@ impl Shared {
                 return Ok(Outcome::Accepted);
             }
 
-            // Without the maps, there is nowhere to store the other messages.
+            // The other messages all feed the eBPF data plane, so they are ignored without it.
             _ if !has_ebpf_maps => return Ok(Outcome::Accepted),
+            // The VIP's owner lists the backends that it excludes, by the keys of their health checks.
             Message::ExcludedBackends(check_keys) => vec![Record::ExcludedBackends(check_keys)],
 
             _ if !is_data_plane_ready => return Ok(Outcome::RetryLater),
-            // These are the question which reported connections have ended, and its answer.
+            // The peer asks which of the connections that this host has reported are over, or it answers such a
+            // question.
             Message::AskWhichEnded(flows) => return self.answer_which_ended(from, &flows),
             Message::Ended(flows) => return self.remove_ended(from, &flows),
             // The sender reports the UDP sessions of a third `host`, which has stopped answering.
@@ -199,9 +204,8 @@ impl Shared {
 
     /// Holds back a record in `quarantine`, in case its sender `from` gains the `role` that the record needs.
     ///
-    /// The exception is a report that a TCP connection lives on the sender (a location). If the connection is older
-    /// than this agent's knowledge of the backends, the sender's role can never be checked.
-    /// [`Self::store_unverifiable_location`] then stores the report at once, but replaces no known flow.
+    /// The exception is a report that an old TCP connection lives on the sender, whose role at that time cannot be
+    /// checked. [`Self::store_unverifiable_location`] tests the age, and stores such a report at once.
     fn handle_unauthorized(
         &self,
         snapshot: &MapSnapshot,
@@ -220,6 +224,7 @@ impl Shared {
             }
         }
 
+        // The record counts as refused, even if it is accepted later.
         count(&self.counters.refused, 1);
         quarantine.hold(role, record);
         Ok(())
@@ -228,8 +233,8 @@ impl Shared {
     /// Stores that a connection lives on the peer `from`, although that peer is not known to serve its frontend.
     /// Returns whether it was stored.
     ///
-    /// This applies only to a connection that is older than this agent's history of the frontend. The peer may have had
-    /// a backend back then, which this agent cannot know. A flow that is already known is never replaced.
+    /// This applies only if the connection began before this agent first saw the frontend. The peer may have had a
+    /// backend back then, which this agent cannot know. A flow that is already known is never replaced.
     fn store_unverifiable_location(
         &self,
         snapshot: &MapSnapshot,
@@ -239,8 +244,7 @@ impl Shared {
         let age = Duration::from_secs(received.age.into());
         // `port` returns the flow's VIP, port and protocol, which identify its frontend.
         let Some(frontend) = received.flow.port() else { return Ok(false) };
-        // `authority` remembers the backends that each frontend has had since this agent first saw it.
-        let is_unverifiable = self.authority().is_older_than_history(&frontend, age);
+        let is_unverifiable = self.authority().predates_first_sighting(&frontend, age);
         if !is_unverifiable {
             return Ok(false);
         }
@@ -248,11 +252,11 @@ impl Shared {
         let Some(path_to_peer) = snapshot.path_to(from, received.flow.vip.ip()) else {
             return Ok(false);
         };
-        let Some(records) = &self.records else { return Ok(false) };
+        let Some(flow_maps) = &self.records else { return Ok(false) };
         let connection = with_start_time(received, Records::now());
 
         // A stray is an entry that forwards a connection's packets to the host on which it lives.
-        let (result, newer_flow) = records.offer_stray(&connection, path_to_peer)?;
+        let (result, newer_flow) = flow_maps.offer_stray(&connection, path_to_peer)?;
         // If a newer flow has the same addresses and ports, tell the peer that its own is outdated.
         self.send_corrections(from, newer_flow.into_iter().collect());
         Ok(result == Put::Written)
@@ -268,7 +272,8 @@ impl Shared {
         host: &str,
         sessions: &[FlowLocation],
     ) -> Result<Outcome, SysError> {
-        let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
+        // Without eBPF there is nothing to store, and no reason for the peer to retry.
+        let Some(flow_maps) = &self.records else { return Ok(Outcome::Accepted) };
 
         for FlowLocation { flow, .. } in sessions {
             let Some(path_to_host) = snapshot.path_to(host, flow.vip.ip()) else { continue };
@@ -283,7 +288,7 @@ impl Shared {
             }
 
             // A stray is an entry that forwards a flow's packets to the host on which it lives.
-            let result = records.offer_udp_stray(flow, path_to_host)?;
+            let result = flow_maps.offer_udp_stray(flow, path_to_host)?;
             if result == Put::Written {
                 count(&self.counters.flow_locations, 1);
             }
@@ -356,16 +361,16 @@ impl Shared {
     /// its packets there. A local flow with the same addresses and ports is removed if the peer's takes precedence.
     fn write_udp_location(
         &self,
-        records: &Records,
+        flow_maps: &Records,
         session: &Recorded,
         node_index: u32,
         now: u32,
     ) -> Result<(), SysError> {
         let replaces_local_flow = self.udp_sessions().resolve_conflict(session, now);
         // A stray is an entry that forwards a flow's packets to the host on which it lives.
-        match records.put_udp_stray(&session.flow, node_index, replaces_local_flow)? {
+        match flow_maps.put_udp_stray(&session.flow, node_index, replaces_local_flow)? {
             Put::Written => count(&self.counters.flow_locations, 1),
-            // The table has kept its contents, because it has no room for the session.
+            // Nothing was written, because the map has no room for the session.
             Put::Kept => count(&self.counters.refused, 1),
         }
         Ok(())
@@ -391,7 +396,7 @@ impl Shared {
     /// Sends a peer the newer flows that reuse the 5-tuples of flows that it has reported.
     fn send_corrections(&self, host: &str, newer: Vec<Recorded>) {
         if !newer.is_empty() {
-            self.with_outbox(host, |outbox| outbox.queue_corrections(newer));
+            self.with_outbox(host, |outbox| outbox.queue_newer_connections(newer));
         }
     }
 }
@@ -400,23 +405,23 @@ fn count(counter: &AtomicU64, records: usize) {
     counter.fetch_add(records as u64, Ordering::Relaxed);
 }
 
-fn log_write_error(from: &str, error: &SysError) -> Outcome {
+fn log_and_retry_later(from: &str, error: &SysError) -> Outcome {
     tracing::warn!(from, "failed to write replicated flows to the eBPF maps: {error:#}");
     Outcome::RetryLater
 }
 
-/// Converts the age of a flow that a peer has reported to its start time on the local clock.
-fn with_start_time(location: &FlowLocation, now: u32) -> Recorded {
+/// Converts the age of a flow that a peer has reported to its start time on the local clock. All times are in seconds.
+fn with_start_time(reported: &FlowLocation, now: u32) -> Recorded {
     const UNKNOWN_START: u32 = 0;
-    /// For a flow that began before this host's clock did.
+    /// For a flow that began before this host's clock did. It must not be mistaken for `UNKNOWN_START`.
     const EARLIEST_START: u32 = 1;
 
-    let since = if location.age == UNKNOWN_AGE {
+    let start_time = if reported.age == UNKNOWN_AGE {
         UNKNOWN_START
     } else {
-        now.saturating_sub(location.age).max(EARLIEST_START)
+        now.saturating_sub(reported.age).max(EARLIEST_START)
     };
-    Recorded { flow: location.flow, since }
+    Recorded { flow: reported.flow, since: start_time }
 }
 
 /// Converts a NAT flow that the VIP's owner has replicated into an entry for the local NAT table. Returns `None` if
@@ -427,20 +432,20 @@ fn to_translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translat
         return None;
     }
 
-    // A removed backend may still have connections. It gets the default id, and the next hop that the peer has sent.
-    let (backend, backend_link) = snapshot.backend(&frontend, record.server).unwrap_or_default();
+    // A removed backend may still have connections. It gets the backend id 0, and the next hop that the peer has sent.
+    let (backend_id, backend_link) = snapshot.backend(&frontend, record.server).unwrap_or_default();
     let to_server = backend_link.or_else(|| link_to(record.to_server, snapshot.uplink));
 
     let (vip, ..) = frontend;
     let nat_source_port = record.port;
-    // Go back by the idle time, and one more second. The flow's first packet on this host then always finds an older
-    // timestamp, and updates the entry.
+    // Go back by the idle time, and one more second. The eBPF programs refresh an entry and its next hops only if its
+    // timestamp is out of date, and the flow's first packet on this host must trigger that.
     let last_used = Records::now().wrapping_sub(record.idle.saturating_add(1));
     Some(Translation {
         flow: record.flow,
         port: nat_source_port,
         server: record.server,
-        backend,
+        backend: backend_id,
         state: record.state,
         seen: last_used,
         to_client: link_to(record.to_client, snapshot.uplink_of(vip)),
@@ -451,8 +456,9 @@ fn to_translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translat
 /// Whether this host could continue a peer's NAT flow of `frontend` after taking over the VIP.
 fn can_continue_flow(snapshot: &MapSnapshot, frontend: TransportAddr, record: &NatRecord) -> bool {
     let Some(entry) = snapshot.frontends.get(&frontend) else { return false };
-    // With `from_node`, the NAT source is the peer's own address, which does not move with the VIP.
-    if entry.from_node {
+    // The peer's own address does not move with the VIP.
+    let is_nat_source_peers_address = entry.from_node;
+    if is_nat_source_peers_address {
         return false;
     }
 
@@ -465,7 +471,8 @@ fn can_continue_flow(snapshot: &MapSnapshot, frontend: TransportAddr, record: &N
     }
 
     // A backend on this host addresses its replies to the VIP. Once this host owns the VIP, they would stay in its
-    // kernel, and never be translated. Without the flow, the client gets a reset instead of a timeout.
+    // kernel, and never be translated. It is better to drop the flow, so that the client gets a reset instead of a
+    // timeout.
     let backend_mac = record.to_server;
     let is_backend_on_this_host =
         snapshot.uplink.is_some_and(|(_, own_mac)| own_mac == backend_mac);

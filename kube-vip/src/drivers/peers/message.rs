@@ -116,7 +116,8 @@ impl AffinityRecord {
         Self { flow, server, age: now.saturating_sub(seen) }
     }
 
-    /// Converts the record to a local session.
+    /// Converts a peer's session affinity record into a local entry for the frontend `port`. Its age becomes a time on
+    /// the local clock, which is at least 1.
     pub(super) fn to_session(self, port: TransportAddr, now: u32) -> Session {
         let Self { flow, server, age } = self;
         Session { port, client: flow.client.ip(), server, seen: now.saturating_sub(age).max(1) }
@@ -156,7 +157,7 @@ pub(super) enum MessageError {
 }
 
 impl Message {
-    /// Whether replication can go on with a release that does not know this kind.
+    /// Whether replication can go on if the peer runs an older version that does not support this kind of message.
     pub(super) fn is_optional(&self) -> bool {
         matches!(self, Self::RelayedLocations { .. } | Self::AskWhichEnded(_) | Self::Ended(_))
     }
@@ -166,6 +167,7 @@ impl Message {
         let mut bytes = vec![VERSION];
         match self {
             Self::Greeting => bytes.push(GREETING),
+            // Flows that the sender translates by NAT.
             Self::Translations(records) => {
                 bytes.push(TRANSLATIONS);
                 for record in records {
@@ -176,6 +178,7 @@ impl Message {
                 bytes.push(FLOW_LOCATIONS);
                 write_locations(&mut bytes, records);
             }
+            // The UDP sessions of a third `host`, which has stopped answering.
             Self::RelayedLocations { host, sessions: locations } => {
                 bytes.push(RELAYED_LOCATIONS);
                 write_text(&mut bytes, host);
@@ -189,6 +192,7 @@ impl Message {
                 bytes.push(ENDED);
                 write_flows(&mut bytes, flows);
             }
+            // Session affinity entries, which bind a client to a backend.
             Self::Sessions(affinities) => {
                 bytes.push(SESSIONS);
                 for affinity in affinities {
@@ -200,6 +204,7 @@ impl Message {
                 bytes.push(BULLETIN);
                 bytes.extend_from_slice(body);
             }
+            // Each backend is identified by the key of its health check.
             Self::ExcludedBackends(check_keys) => {
                 bytes.push(EXCLUDED_BACKENDS);
                 for key in check_keys {
@@ -212,7 +217,7 @@ impl Message {
 
     /// Parses a message: a version byte, a byte for its kind, and then records of that kind up to the end.
     ///
-    /// Truncated or invalid records yield [`MessageError::Records`].
+    /// A truncated message or an invalid record yields [`MessageError::Records`].
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, MessageError> {
         let mut reader = Reader { unread: bytes };
         let version = reader.byte().ok_or(MessageError::Records)?;
@@ -229,6 +234,7 @@ impl Message {
             ENDED => reader.read_to_end(read_flow).map(Self::Ended),
             SESSIONS => reader.read_to_end(read_affinity).map(Self::Sessions),
             EXCLUDED_BACKENDS => read_excluded(reader),
+            // A bulletin has a host's probe results as JSON, which is decoded later.
             BULLETIN => Some(Self::Bulletin(reader.unread.to_vec())),
             kind => return Err(MessageError::Kind(kind)),
         };

@@ -70,10 +70,10 @@ const LARGE_CLUSTER_PAUSE_FACTOR: u32 = 8;
 
 /// How a change of the peer list is noticed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum PeerList {
+enum PeerChanges {
     Polled,
     /// Discovery publishes the messenger again after each change.
-    Signalled,
+    SignalledByDiscovery,
 }
 
 /// Flow replication between this agent and its peers.
@@ -108,7 +108,7 @@ struct Shared {
     counters: Counters,
     caught_up: CaughtUp,
     /// The backends that this host excludes as the owner, as last sent to peers.
-    unready: Mutex<Option<BTreeSet<String>>>,
+    last_sent_excluded: Mutex<Option<BTreeSet<String>>>,
     owner_readiness: watch::Sender<OwnerReadiness>,
     /// Received bulletins with their senders.
     received_broadcasts: broadcast::Sender<(String, Vec<u8>)>,
@@ -143,7 +143,7 @@ impl Peers {
         messenger: watch::Receiver<Option<Messenger>>,
         replication_maps: ReplicationMaps,
     ) -> Self {
-        Self::spawn(messenger, Some(replication_maps), PeerList::Polled)
+        Self::spawn(messenger, Some(replication_maps), PeerChanges::Polled)
     }
 
     /// Starts the tasks that replicate flows to and from the peers. Without `replication_maps`, that is without eBPF,
@@ -151,7 +151,7 @@ impl Peers {
     fn spawn(
         messenger: watch::Receiver<Option<Messenger>>,
         replication_maps: Option<ReplicationMaps>,
-        peer_list: PeerList,
+        peer_changes: PeerChanges,
     ) -> Self {
         let (records, ring_buffers, sessions) = match replication_maps {
             Some(ReplicationMaps { records, changes: ring_buffers, sessions }) => {
@@ -169,9 +169,11 @@ impl Peers {
             // report this host's strays, and remove the peers' strays once they have ended.
             tasks.spawn(strays::run(Arc::clone(&shared)));
             tasks.spawn(stray_audit::run(Arc::clone(&shared)));
+
+            // This one stores held-back records once their sender is authorized to send them.
             tasks.spawn(inbox::recheck_quarantines(Arc::clone(&shared)));
         }
-        tasks.spawn(manage_senders(Arc::clone(&shared), peer_list));
+        tasks.spawn(manage_senders(Arc::clone(&shared), peer_changes));
         Self { shared, discovery: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
     }
 
@@ -183,27 +185,27 @@ impl Peers {
         Self::discover_with_key(discovery, replication_maps.into(), None)
     }
 
-    /// Starts replication with peers discovered through Node annotations. With an `identity`, this agent uses those
-    /// persistent keys instead of random ones.
+    /// Starts replication with peers discovered through Node annotations. `identity` has keys that outlast a restart of
+    /// the agent. Without it, random keys are used.
     pub(crate) fn discover_with_key(
         discovery: Discovery,
         replication_maps: Option<ReplicationMaps>,
         identity: Option<Identity>,
     ) -> Self {
         let (messenger_sender, messenger) = watch::channel(None);
-        let peers = Self::spawn(messenger, replication_maps, PeerList::Signalled);
+        let peers = Self::spawn(messenger, replication_maps, PeerChanges::SignalledByDiscovery);
         let discovery = Some(discovery.start(messenger_sender, peers.receiver(), identity));
         Self { discovery, ..peers }
     }
 
-    /// Removes this agent's Node annotation and stops replication.
+    /// Removes this agent's Node annotation. It consumes `self`, which stops the replication tasks.
     pub async fn leave(self) {
         if let Some(discovery) = self.discovery {
             discovery.stop().await;
         }
     }
 
-    /// Sends new session affinity entries to all peers.
+    /// Broadcasts this host's new session affinity entries to all peers.
     pub fn tell_sessions(&self) {
         self.shared.broadcast_sessions();
     }
@@ -219,7 +221,8 @@ impl Peers {
         self.shared.report_excluded(unready);
     }
 
-    /// Watches the last list of excluded backends received from an owner.
+    /// Watches which backends are unready according to the VIP's owner. The value is the last list that an owner has
+    /// sent.
     pub fn owner_readiness(&self) -> watch::Receiver<OwnerReadiness> {
         self.shared.owner_readiness.subscribe()
     }
@@ -294,8 +297,9 @@ impl Peers {
                 .values()
                 .map(|(name, outbox)| (name.clone(), outbox.progress()))
                 .collect(),
+            // The number of received NAT flows.
             translations: counters.translations.load(Ordering::Relaxed),
-            // A stray is a flow whose host has reported its location, because the table may select another host.
+            // The number of received reports that a flow lives on their sender.
             strays: counters.flow_locations.load(Ordering::Relaxed),
             refused: counters.refused.load(Ordering::Relaxed),
             trouble: discovery_error,
@@ -337,7 +341,9 @@ impl Shared {
             records,
             sessions,
             snapshot: watch::Sender::new(Arc::default()),
+            // How often peers are contacted.
             pace: watch::Sender::default(),
+            // Which records each peer may send, and the records that wait for that permission.
             authority: Mutex::default(),
             quarantines: Mutex::default(),
             outboxes: Mutex::default(),
@@ -346,8 +352,9 @@ impl Shared {
             udp_sessions: Mutex::new(UdpSessions::new(has_flows_of_earlier_agent)),
             silent_hosts: watch::Sender::default(),
             counters: Counters::default(),
+            // The peers whose flows this host has received in full.
             caught_up: CaughtUp::new(),
-            unready: Mutex::default(),
+            last_sent_excluded: Mutex::default(),
             owner_readiness: watch::Sender::default(),
             received_broadcasts: broadcast::Sender::new(bulletin::QUEUE_LEN),
         }
@@ -377,11 +384,11 @@ impl Shared {
         self.outboxes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues the new session affinity entries for all peers.
+    /// Takes the session affinity entries that are not replicated yet, and queues them for all peers.
     fn broadcast_sessions(&self) {
-        let changes = self.sessions.news();
-        if !changes.is_empty() {
-            self.for_each_outbox(|outbox| outbox.queue_affinities(&changes));
+        let new_affinities = self.sessions.news();
+        if !new_affinities.is_empty() {
+            self.for_each_outbox(|outbox| outbox.queue_affinities(&new_affinities));
         }
     }
 
@@ -438,8 +445,9 @@ impl SenderTasks {
     }
 }
 
-/// Keeps one sender task running per peer. `peer_list` says whether the list of peers must be polled for changes.
-async fn manage_senders(shared: Arc<Shared>, peer_list: PeerList) {
+/// Keeps one sender task running per peer. `peer_changes` says whether changes of the peer list are signalled, or must
+/// be polled for.
+async fn manage_senders(shared: Arc<Shared>, peer_changes: PeerChanges) {
     let mut messenger_updates = shared.messenger.clone();
     let mut senders = SenderTasks::default();
 
@@ -452,9 +460,9 @@ async fn manage_senders(shared: Arc<Shared>, peer_list: PeerList) {
         let extra_pause = LARGE_CLUSTER_PAUSE_FACTOR * shared.pace.borrow().pause();
         // This sleep ends together with the agent's other periodic work, to save wakeups.
         beat::sleep(POLL_INTERVAL + extra_pause).await;
-        if peer_list == PeerList::Signalled {
-            // Peer discovery signals a change by publishing the messenger again. This fails once discovery has ended,
-            // but the loop must go on, because returning would abort the senders while they still have flows to send.
+        if peer_changes == PeerChanges::SignalledByDiscovery {
+            // Wait for discovery to signal a change. The wait fails once discovery has ended. That is ignored, because
+            // returning would abort the senders while they still have flows to send.
             let _ = messenger_updates.changed().await;
         }
     }

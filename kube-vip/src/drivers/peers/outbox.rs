@@ -100,7 +100,8 @@ fn take_last<T>(queue: &mut Vec<T>, limit: usize) -> Vec<T> {
 }
 
 impl State {
-    fn has_relayed_reports(&self) -> bool {
+    /// Whether UDP sessions wait to be reported to the peer on behalf of a host that has stopped answering.
+    fn has_queued_relayed_locations(&self) -> bool {
         self.relayed_locations.values().any(|reports| !reports.is_empty())
     }
 
@@ -180,12 +181,13 @@ impl Outbox {
         }
     }
 
-    /// Sets the UDP sessions of which the peer should know that they live on this host. Those that it has not been told
-    /// of lately are queued.
+    /// Sets which of this host's UDP `sessions` the peer should know. Those that were not reported to it lately are
+    /// queued.
     pub(super) fn set_udp_locations(&self, sessions: Vec<Recorded>, now: u32) {
         let mut state = self.lock();
         state.udp_locations.set(sessions, now);
-        if !state.udp_locations.is_empty() {
+        let has_queued_reports = !state.udp_locations.is_empty();
+        if has_queued_reports {
             self.work_queued.notify_one();
         }
     }
@@ -199,7 +201,7 @@ impl Outbox {
             state.relayed_locations.entry(host).or_default().set(sessions, now);
         }
 
-        if state.has_relayed_reports() {
+        if state.has_queued_relayed_locations() {
             self.work_queued.notify_one();
         }
     }
@@ -224,9 +226,10 @@ impl Outbox {
         }
     }
 
-    /// Queues flows for which the peer has outdated records.
-    pub(super) fn queue_corrections(&self, records: Vec<Recorded>) {
-        self.lock().connection_locations.extend(records);
+    /// Queues reports of connections that are newer than the peer's, and reuse their addresses and ports. The peer can
+    /// then replace its outdated entries.
+    pub(super) fn queue_newer_connections(&self, connections: Vec<Recorded>) {
+        self.lock().connection_locations.extend(connections);
         self.work_queued.notify_one();
     }
 
@@ -260,7 +263,8 @@ impl Outbox {
 
     /// Schedules a scan of the NAT table, which sends the peer the flows that `scan` selects.
     ///
-    /// It merges with a scan that is already pending: `All` wins over `Since`, and otherwise the later `Since`.
+    /// If a scan is pending already, only the greater of the two is kept, in the order of [`NatScan`]. So `All` is
+    /// never replaced.
     pub(super) fn schedule_nat_scan(&self, scan: NatScan) {
         let mut state = self.lock();
         state.pending_scan = state.pending_scan.max(Some(scan));
@@ -364,7 +368,7 @@ impl Outbox {
         let state = self.lock();
         !state.connection_locations.is_empty()
             || !state.udp_locations.is_empty()
-            || state.has_relayed_reports()
+            || state.has_queued_relayed_locations()
     }
 
     /// Whether the host has answered the last message.
@@ -380,11 +384,7 @@ impl Outbox {
         !state.is_reachable || (!has_changes && !is_scanning)
     }
 
-    /// How far replication to this peer has come, for status reports.
-    ///
-    /// In the result, `translations` counts the NAT flows sent, and `strays` the reports of the host on which a flow
-    /// lives. `behind` counts the queued changes, and `sweeping` means that a scan of the NAT table is pending or
-    /// running.
+    /// Returns how far replication to this peer has come, for status reports.
     pub(super) fn progress(&self) -> Progress {
         let state = self.lock();
         // A change is pending until the peer accepts it, whether it has been sent or is still queued.
@@ -394,7 +394,9 @@ impl Outbox {
         Progress {
             reached: state.is_reachable,
             translations: state.nat_flows_sent,
+            // The number of sent reports that a flow lives on a certain host.
             strays: state.locations_sent,
+            // The number of changes that are still queued.
             behind: state.nat_changes.len() as u64,
             sweeping: state.is_scanning || state.pending_scan.is_some(),
             lag: state.lag.max(oldest_pending_age),

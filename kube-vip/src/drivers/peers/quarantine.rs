@@ -14,7 +14,7 @@ const EXPIRY: Duration = Duration::from_secs(30);
 
 /// Limits the memory that one peer can occupy.
 const MAX_RECORDS: usize = 1 << 14;
-const MAX_ROLES: usize = 1 << 12;
+const MAX_QUEUES: usize = 1 << 12;
 
 /// The part of a message that is accepted or refused as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(super) struct Quarantine {
     /// The number of records in all queues.
     record_count: usize,
     /// Records were dropped because the limit on roles was reached.
-    has_too_many_roles: bool,
+    has_hit_queue_limit: bool,
     /// The next response must request a full resync.
     needs_resync: bool,
     resyncs: u64,
@@ -66,7 +66,7 @@ pub(super) struct Quarantine {
 #[derive(Default)]
 struct Queue {
     records: VecDeque<(Instant, Record)>,
-    has_dropped: bool,
+    has_lost_records: bool,
 }
 
 impl Quarantine {
@@ -75,14 +75,14 @@ impl Quarantine {
     ///
     /// If the quarantine is full, the record is dropped. The loss is noted, so that the peer can be asked to resend.
     pub(super) fn hold(&mut self, role: Role, record: Record) {
-        if self.queues.len() >= MAX_ROLES && !self.queues.contains_key(&role) {
-            self.has_too_many_roles = true;
+        if self.queues.len() >= MAX_QUEUES && !self.queues.contains_key(&role) {
+            self.has_hit_queue_limit = true;
             return;
         }
 
         let queue = self.queues.entry(role).or_default();
-        // A list of excluded backends is large and supersedes the previous one. No other kind of record needs its role,
-        // so the whole queue can go.
+        // A list of excluded backends is large and supersedes the previous one. Its queue holds nothing but such lists,
+        // so all of it can go.
         if matches!(record, Record::ExcludedBackends(_)) {
             let superseded = std::mem::take(&mut queue.records);
             self.record_count -= superseded.len();
@@ -92,7 +92,7 @@ impl Quarantine {
             queue.records.push_back((Instant::now(), record));
             self.record_count += 1;
         } else {
-            queue.has_dropped = true;
+            queue.has_lost_records = true;
         }
     }
 
@@ -106,31 +106,37 @@ impl Quarantine {
                 queue.records.partition_point(|(arrived, _)| now - *arrived >= EXPIRY);
             if expired_count > 0 {
                 queue.records = queue.records.split_off(expired_count);
-                queue.has_dropped = true;
+                queue.has_lost_records = true;
                 self.record_count -= expired_count;
             }
         }
     }
 
-    /// Removes and returns the records that were held back until their sender gained `role`, in arrival order and with
-    /// their ages updated. If some were dropped meanwhile, the peer will be asked to resend everything.
+    /// Removes and returns the peer's replicated records that were waiting for it to gain `role`, such as owning a VIP
+    /// or running a backend.
+    ///
+    /// They are in arrival order, with their ages updated. If some were lost meanwhile, the peer will be asked to
+    /// resend everything.
     pub(super) fn release(&mut self, role: Role) -> Vec<Record> {
-        let Some(Queue { records, has_dropped }) = self.queues.remove(&role) else {
+        let Some(Queue { records, has_lost_records }) = self.queues.remove(&role) else {
             return Vec::new();
         };
         self.record_count -= records.len();
-        self.needs_resync |= has_dropped;
+        self.needs_resync |= has_lost_records;
         records.into_iter().map(|(arrived, record)| record.aged(arrived.elapsed())).collect()
     }
 
-    /// Removes and returns the held-back records that the peer is now authorized to send. `is_granted` tells whether it
-    /// has the role that a record needs.
+    /// Removes and returns the held-back records that the peer is now authorized to send.
+    ///
+    /// There is one queue for each role that records need, such as owning a VIP or running a backend. `is_granted`
+    /// tells whether the peer has a role.
     pub(super) fn release_authorized(&mut self, is_granted: impl Fn(Role) -> bool) -> Vec<Record> {
         self.expire();
 
-        // Records were dropped because there were too many roles. Make room, and have the peer resend everything.
-        if self.has_too_many_roles {
-            self.has_too_many_roles = false;
+        // Records were dropped, because the number of queues is limited to bound memory. Make room, and have the peer
+        // resend everything.
+        if self.has_hit_queue_limit {
+            self.has_hit_queue_limit = false;
             self.queues.retain(|_, queue| !queue.records.is_empty());
             self.needs_resync = true;
         }

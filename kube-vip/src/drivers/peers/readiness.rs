@@ -20,20 +20,22 @@ pub struct OwnerReadiness {
 }
 
 impl OwnerReadiness {
-    /// The last list, whichever owner sent it.
+    /// Returns the unready backends from the last report that a VIP's owner has sent, even if that host is no longer
+    /// the owner.
     pub(crate) fn reported(&self) -> &BTreeSet<String> {
         &self.unready
     }
 
-    /// Returns the backends that a peer has reported as unready, if this host should follow that report.
+    /// Returns the backends that a peer has reported as unready, if that report counts. Returns `None` otherwise.
     ///
-    /// It should only if that peer owns all VIPs. `roles` has this host's view of each VIP's owner.
+    /// It counts only if the peer owns all VIPs. `roles` has this host's view of each VIP's owner.
     pub fn counts(&self, roles: &VipRoles) -> Option<BTreeSet<String>> {
         let reporter_owns_all_vips =
             !roles.is_empty() && roles.values().all(|role| self.is_owned_by_reporter(role));
         reporter_owns_all_vips.then(|| self.unready.clone())
     }
 
+    /// Whether a VIP is owned by the peer that has sent this report. `role` is this host's own role for that VIP.
     fn is_owned_by_reporter(&self, role: &VipRole) -> bool {
         match role {
             VipRole::Follower { owner } => owner.as_deref() == Some(&self.reporter),
@@ -48,7 +50,8 @@ impl Shared {
     pub(super) fn report_excluded(&self, unready: Option<BTreeSet<String>>) {
         let unready = unready.map(cut_to_one_message);
 
-        let mut last_reported = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_reported =
+            self.last_sent_excluded.lock().unwrap_or_else(PoisonError::into_inner);
         if *last_reported == unready {
             return;
         }
@@ -61,26 +64,29 @@ impl Shared {
 
     /// The current list of excluded backends, for a newly connected peer.
     pub(super) fn excluded_backends(&self) -> Option<BTreeSet<String>> {
-        self.unready.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_sent_excluded.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Stores the list of excluded backends received from a peer.
+    /// Stores which backends the VIP's owner, `reporter`, excludes as `unready`. Watchers wake only if that report has
+    /// changed.
     pub(super) fn receive_excluded(&self, reporter: &str, unready: BTreeSet<String>) {
         let owner_readiness = OwnerReadiness { reporter: reporter.to_owned(), unready };
         self.owner_readiness.send_if_modified(|old| {
-            let changed = *old != owner_readiness;
+            let has_changed = *old != owner_readiness;
             *old = owner_readiness;
-            changed
+            has_changed
         });
     }
 }
 
-/// Keeps as many backends as fit into one message. Without any message, peers would keep following the previous list,
-/// and exclude backends that have long recovered.
+/// Shortens a list of `unready` backends so that it fits into one message.
+///
+/// An oversized message could not be sent. Peers would then keep following the previous list, and exclude backends that
+/// have long recovered.
 fn cut_to_one_message(mut unready: BTreeSet<String>) -> BTreeSet<String> {
     let mut size = Message::ExcludedBackends(BTreeSet::new()).encode().len();
     unready.retain(|key| {
-        // Each key follows its length.
+        // On the wire, each key has a two-byte length prefix.
         size += size_of::<u16>() + key.len();
         size <= MAX_APP_MESSAGE
     });

@@ -57,7 +57,8 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
 ///
 /// A key names either a connection to a local backend, which updates a session affinity entry, or else a NAT flow.
 fn queue_changes(shared: &Shared, mut keys: Vec<Key>, noticed: Instant) {
-    // `follow_up` records the session affinity of a connection to a local backend. Such keys need nothing more.
+    // First record the session affinity of each connection to a local backend, and remove those keys. `follow_up` does
+    // the recording, and returns false for any other key.
     keys.retain(|key| {
         let has_recorded_affinity = shared.sessions.follow_up(key);
         !has_recorded_affinity

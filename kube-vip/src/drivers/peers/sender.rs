@@ -113,19 +113,19 @@ struct Backoff {
 }
 
 impl Backoff {
-    /// Counts a failure to reach the peer, and returns the extra delay before the next attempt.
+    /// Counts a failure to reach the peer, and returns how long to wait in addition to the normal retry delay.
     ///
-    /// `pace_factor` is the factor by which peers are contacted less often because of the cluster's size. It is 1 in a
-    /// small cluster, where the extra delay is zero. The delay doubles with each failure, unless this host
-    /// `needs_peers_promptly`.
-    fn next_delay(&mut self, pace_factor: u32, needs_peers_promptly: bool) -> Duration {
+    /// `cluster_size_factor` is 1 in a small cluster, which needs no extra delay, and grows with the cluster. The extra
+    /// delay doubles with each failure, unless this host `needs_peers_promptly`.
+    fn next_delay(&mut self, cluster_size_factor: u32, needs_peers_promptly: bool) -> Duration {
         if needs_peers_promptly {
             self.failures = 0;
         }
 
         let backoff_factor = 2_u32.saturating_pow(self.failures).min(MAX_BACKOFF);
         self.failures = self.failures.saturating_add(1);
-        RETRY_DELAY * (pace_factor - 1) * backoff_factor
+        let extra_delay = RETRY_DELAY * (cluster_size_factor - 1);
+        extra_delay * backoff_factor
     }
 }
 
@@ -170,15 +170,15 @@ impl PeerSender {
     /// Handles a failed send: discards the queued work, and waits until the next attempt to reach the peer is due. The
     /// peer gets a full sync when it answers again.
     ///
-    /// The wait is `retry_delay`, plus a further delay in a large cluster.
+    /// The wait is `retry_delay`, plus an extra delay in a large cluster, which `backoff` computes.
     async fn back_off(&mut self, retry_delay: Duration, backoff: &mut Backoff) {
-        // Dropping the receiver stops the scan.
+        // Dropping the receiver stops any running scan of the NAT table.
         self.running_scan = None;
         self.outbox.mark_unreachable();
         sleep(retry_delay).await;
 
-        // The further delay grows with the size of the cluster, and urgent work may cut it short. It also grows with
-        // each failure, unless clients send their packets to this host.
+        // The extra delay grows with the size of the cluster, and urgent work may cut it short. It also grows with each
+        // failure, unless this host is "attentive": the cluster is small, or clients send to this host.
         let pace = self.pace.borrow_and_update().clone();
         let needs_peers_promptly = pace.is_attentive();
         let cluster_size_factor = pace.usual_factor();
@@ -253,11 +253,11 @@ impl PeerSender {
         self.running_scan = Some(batches);
     }
 
-    /// Waits for the next message while the outbox is empty: a batch from a running NAT table scan, or a `Greeting`,
-    /// which serves both as the keepalive and as the sign that a scan is complete.
+    /// Waits while the outbox is empty. Returns `None` as soon as the caller should look again, because work was queued
+    /// or the keepalive interval may have changed.
     ///
-    /// Returns `None` if the outbox has new work or the keepalive settings (`pace`) have changed, so that the caller
-    /// should look again.
+    /// Otherwise it returns a message to send: a batch of flows from a running NAT table scan, or a `Greeting`. That is
+    /// the keepalive, and also marks the end of a scan.
     async fn wait_for_work(&mut self) -> Option<Message> {
         let interval = self.read_keepalive_interval();
         // After many keepalives in a row, the connection is idle, and the timer waits longer.
@@ -282,9 +282,9 @@ impl PeerSender {
         }
     }
 
-    /// Returns the interval between keepalives, or `None` if none should be sent now. Marks the current settings
-    /// (`pace`) as seen, so that the caller can wait for their next change.
+    /// Returns the interval between keepalives, or `None` if none should be sent now.
     fn read_keepalive_interval(&mut self) -> Option<Duration> {
+        // `pace` says how often peers are contacted. Marking it as seen lets the caller wait for its next change.
         let pace = self.pace.borrow_and_update();
 
         // A keepalive is the same message that ends a scan of the NAT table, so none may be sent during a scan.
@@ -362,7 +362,8 @@ impl PeerSender {
     /// Queues all state for a peer that has none: NAT flows, session affinity, flow locations and excluded backends.
     fn queue_full_sync(&self) {
         self.outbox.schedule_full_nat_sync();
-        self.outbox.queue_affinities(&self.shared.sessions.delivered());
+        let affinities_of_local_backends = self.shared.sessions.delivered();
+        self.outbox.queue_affinities(&affinities_of_local_backends);
         // The scanning task queues the flow locations.
         self.shared.location_scan_needed.notify_one();
         if let Some(excluded) = self.shared.excluded_backends() {
@@ -514,7 +515,7 @@ fn to_nat_record(snapshot: &MapSnapshot, translation: &Translation) -> NatRecord
 /// route.
 fn next_hop(link: Option<Link>, uplink: Option<Uplink>) -> Mac {
     if let Some(Link { interface, there: next_hop_mac, .. }) = link
-        && let Some((uplink_index, _)) = uplink
+        && let Some((uplink_index, _own_mac)) = uplink
         && interface == uplink_index
     {
         return next_hop_mac;

@@ -43,7 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 fn ask_which_ended(shared: &Shared) -> Result<(), SysError> {
     let Some(records) = &shared.records else { return Ok(()) };
 
-    // The map of reported flows ("strays") names each flow's host by a path, which is an index into the map `NODES`.
+    // `strays` visits the flows that peers have reported. Each comes with the index of the network path to its host.
     let mut flows_by_path = HashMap::<u32, Vec<Flow>>::new();
     records.strays(|flow, path| {
         if !flow.is_udp() {
@@ -56,7 +56,8 @@ fn ask_which_ended(shared: &Shared) -> Result<(), SysError> {
 
     // Several paths can lead to the same peer.
     let mut flows_by_peer = HashMap::<Symbol, Vec<Flow>>::new();
-    for (path, peer) in shared.snapshot().all_names() {
+    let peers_by_path = shared.snapshot().all_names();
+    for (path, peer) in peers_by_path {
         let flows = flows_by_path.remove(&path.into()).unwrap_or_default();
         flows_by_peer.entry(peer).or_default().extend(flows);
     }
@@ -69,8 +70,10 @@ fn ask_which_ended(shared: &Shared) -> Result<(), SysError> {
 }
 
 impl Shared {
-    /// Answers a question of `peer`: which of these connections, which this host has reported as its own, have ended?
-    /// The peer can then stop forwarding their packets here.
+    /// Tells `peer` which of these `flows` have ended, so that it can stop forwarding their packets here. This host had
+    /// reported them to the peer earlier.
+    ///
+    /// The answer is queued as a message of its own. The outcome `Accepted` only acknowledges the question.
     pub(super) fn answer_which_ended(
         &self,
         peer: &str,
@@ -83,12 +86,13 @@ impl Shared {
             return Ok(Outcome::Accepted);
         }
 
-        // A path is an index into the eBPF map `NODES`. A host has one for each way to reach it.
+        // A host can be reached by several network paths, each with an index.
         let paths_to_peer = path_indexes(&self.snapshot(), peer);
         let mut ended = Vec::new();
         for flow in flows {
             // This host may have reported a third host's connection, to correct an outdated record of the peer. It
-            // cannot tell whether such a connection has ended.
+            // cannot tell whether such a connection has ended. `stray_node` returns the path on which this host
+            // forwards the flow, if it does.
             let forwarding_path = records.stray_node(flow)?;
             let is_on_third_host =
                 forwarding_path.is_some_and(|path| !paths_to_peer.contains(&path));
@@ -109,10 +113,10 @@ impl Shared {
     pub(super) fn remove_ended(&self, peer: &str, flows: &[Flow]) -> Result<Outcome, SysError> {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
 
-        // A path is an index into the eBPF map `NODES`. A host has one for each way to reach it.
+        // A host can be reached by several network paths, each with an index.
         let paths_to_peer = path_indexes(&self.snapshot(), peer);
         for flow in flows {
-            // A stray is an entry that forwards a flow's packets to the host on which it lives.
+            // This looks up the entry (a "stray") that forwards the flow's packets to another host.
             let forwarding_path = records.stray_node(flow)?;
             let points_to_peer = forwarding_path.is_some_and(|path| paths_to_peer.contains(&path));
             if points_to_peer {

@@ -42,43 +42,45 @@ const MAX_PEERS_TO_TELL: usize = 64;
 /// The peers that are told of a session for which no other host has a part yet.
 const FALLBACK_PEERS: usize = 2;
 /// The `NODES` index in a slot that names no host.
-const EMPTY_SLOT: u16 = 0;
+const NO_NODE: u16 = 0;
 
 /// The delay of a scan that is not needed.
-const NOT_DUE: Duration = Duration::from_secs(3600);
+const FAR_FUTURE: Duration = Duration::from_secs(3600);
 
 /// Runs the scans that tell peers which flows live on this host. A peer needs to know that if the balancing tables send
 /// a flow's packets to it, or soon might, so that it can forward them here.
 ///
-/// A full scan runs after each change of the tables, and once more shortly afterwards. While there are UDP frontends, a
-/// scan of only the UDP sessions also runs periodically.
+/// A full scan runs after each change of the tables. A second one follows shortly, to find the flows that peers
+/// forwarded before their own tables changed. While there are UDP frontends, a scan of only the UDP sessions also runs
+/// periodically.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let mut rescan_at = Instant::now() + NOT_DUE;
-    let mut udp_scan_at = rescan_at;
+    let mut second_full_scan_at = Instant::now() + FAR_FUTURE;
+    let mut udp_scan_at = second_full_scan_at;
     let mut has_udp = false;
 
     loop {
-        let next_scan_at = rescan_at.min(udp_scan_at);
+        let next_scan_at = second_full_scan_at.min(udp_scan_at);
         // Wait for a signal that the tables have changed, or for the next scan that is due anyway.
-        let has_changed =
+        let have_tables_changed =
             timeout_at(next_scan_at, shared.location_scan_needed.notified()).await.is_ok();
 
         let began = Instant::now();
-        let is_rescan_due = began >= rescan_at;
-        let is_full = has_changed || is_rescan_due;
-        if is_full {
-            let rescan_delay = if has_changed { RESCAN_DELAY } else { NOT_DUE };
-            rescan_at = began + rescan_delay;
+        let is_second_scan_due = began >= second_full_scan_at;
+        let is_full_scan = have_tables_changed || is_second_scan_due;
+        if is_full_scan {
+            let rescan_delay = if have_tables_changed { RESCAN_DELAY } else { FAR_FUTURE };
+            second_full_scan_at = began + rescan_delay;
             has_udp = has_udp_frontend(&shared.snapshot());
         }
 
-        let scanner = Arc::clone(&shared);
-        let cpu_time =
-            spawn_blocking(move || timed_scan(&scanner, is_full)).await.unwrap_or_default();
+        let task_shared = Arc::clone(&shared);
+        let cpu_time = spawn_blocking(move || timed_scan(&task_shared, is_full_scan))
+            .await
+            .unwrap_or_default();
 
         udp_scan_at = next_udp_scan(began, cpu_time, has_udp);
         // The pause limits the CPU time of scans while the tables keep changing.
-        if is_full {
+        if is_full_scan {
             sleep(MIN_SCAN_DELAY.max(cpu_time * SCAN_DELAY_FACTOR)).await;
         }
     }
@@ -88,7 +90,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 ///
 /// Expensive scans run less often. The time is aligned with the agent's other periodic work, to save wakeups.
 fn next_udp_scan(began: Instant, cpu_time: Duration, has_udp_frontend: bool) -> Instant {
-    let min_interval = if has_udp_frontend { UDP_SCAN_INTERVAL } else { NOT_DUE };
+    let min_interval = if has_udp_frontend { UDP_SCAN_INTERVAL } else { FAR_FUTURE };
     beat::after(began, min_interval.max(cpu_time * UDP_SCAN_DELAY_FACTOR))
 }
 
@@ -107,8 +109,8 @@ fn timed_scan(shared: &Shared, is_full: bool) -> Duration {
 
 /// Reads the flows that live on this host, and queues a report of each for the peers that may receive its packets.
 ///
-/// UDP sessions are always covered. A full scan adds the TCP connections whose packets now go to another host, and the
-/// UDP sessions of hosts that have stopped answering.
+/// Every scan covers the UDP sessions. A full scan adds the TCP connections whose packets now go to another host. It
+/// also passes on the earlier reports of peers that have stopped answering.
 fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     let Some(records) = &shared.records else { return Ok(()) };
     if shared.outboxes().is_empty() {
@@ -121,11 +123,11 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     // Group the TCP connections by the peers to tell, and set the UDP flows aside.
     let mut connections_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
     let mut udp_flows = Vec::new();
-    records.open_flows(|record, is_proxied| {
+    records.open_flows(|record, is_left_to_service_proxy| {
         if record.flow.is_udp() {
             udp_flows.push(record);
         } else if is_full {
-            for host in lookup.peers_to_tell_of_connection(&record.flow, is_proxied) {
+            for host in lookup.peers_to_tell_of_connection(&record.flow, is_left_to_service_proxy) {
                 connections_by_host.entry(host).or_default().push(record);
             }
         }
@@ -173,8 +175,8 @@ fn group_sessions(
     sessions_by_host
 }
 
-/// Picks a few reachable peers to be told of a UDP session that concerns no other host yet. If this host stops
-/// answering, they can pass the report on to whichever host takes over.
+/// Picks a few reachable peers. They are told of each local UDP session whose packets no other host would get, so that
+/// they can inform a successor if this host stops answering.
 fn fallback_peers(shared: &Shared) -> Vec<Symbol> {
     let outboxes = shared.outboxes();
     let reachable = outboxes.values().filter(|(_, outbox)| outbox.is_reachable());
@@ -183,8 +185,8 @@ fn fallback_peers(shared: &Shared) -> Vec<Symbol> {
 
 /// Passes on the UDP sessions that peers had reported before they stopped answering.
 ///
-/// When the tables or a VIP's owner change, other hosts get those sessions' packets. A silent peer cannot tell them
-/// where its sessions live, so this host does.
+/// When the balancing tables or a VIP's owner change, other hosts get those sessions' packets. A silent peer cannot
+/// tell them where to forward the packets, so this host does.
 fn relay_for_silent_hosts(
     shared: &Shared,
     records: &Records,
@@ -204,8 +206,10 @@ fn relay_for_silent_hosts(
 /// UDP sessions, by the host on which they live.
 type SessionsByHost = BTreeMap<Symbol, Vec<Recorded>>;
 
-/// Finds the UDP sessions that `silent_hosts`, which have stopped answering, had reported to this host. Returns them
-/// for each answering peer that receives their packets, or would if this host failed.
+/// Finds the UDP sessions that `silent_hosts` had reported to this host before they stopped answering.
+///
+/// The result is grouped by the peer to tell. That is each answering peer that receives a session's packets, or would
+/// if this host failed.
 fn sessions_to_relay(
     records: &Records,
     lookup: &mut HostLookup<'_>,
@@ -250,8 +254,8 @@ struct HostLookup<'a> {
     /// Cache of each frontend's slot table, filled on demand.
     tables: HashMap<TransportAddr, Vec<u16>>,
     /// Like `tables`, without this host.
-    standby_tables: HashMap<TransportAddr, Vec<u16>>,
-    names: BTreeMap<u16, Symbol>,
+    tables_without_this_host: HashMap<TransportAddr, Vec<u16>>,
+    peers_by_index: BTreeMap<u16, Symbol>,
 }
 
 impl<'a> HostLookup<'a> {
@@ -259,8 +263,8 @@ impl<'a> HostLookup<'a> {
         Self {
             snapshot,
             tables: HashMap::new(),
-            standby_tables: HashMap::new(),
-            names: snapshot.all_names(),
+            tables_without_this_host: HashMap::new(),
+            peers_by_index: snapshot.all_names(),
         }
     }
 
@@ -270,16 +274,17 @@ impl<'a> HostLookup<'a> {
 
     /// The peer at an index of `NODES`.
     fn name(&self, node: u32) -> Option<Symbol> {
-        self.names.get(&node.try_into().ok()?).copied()
+        self.peers_by_index.get(&node.try_into().ok()?).copied()
     }
 
-    /// The peers at which a flow's packets end up under the current tables.
-    fn current_receivers(&mut self, flow: &Flow) -> Vec<Symbol> {
+    /// Returns the peers at which a flow's packets end up, according to the current balancing table of its frontend.
+    fn current_packet_receivers(&mut self, flow: &Flow) -> Vec<Symbol> {
         let Some(Selection { node, is_routed }) = self.selected_node(flow) else {
             return Vec::new();
         };
-        match self.names.get(&node) {
+        match self.peers_by_index.get(&node) {
             Some(peer) => vec![*peer],
+            // This host is not among its own peers.
             None if node == THIS_NODE => Vec::new(),
             // The table selects no host with an agent, so the packets stay where they enter the cluster. For a routed
             // VIP that can be any host, and otherwise it is the VIP's owner.
@@ -293,31 +298,31 @@ impl<'a> HostLookup<'a> {
     fn peers_to_tell_of_connection(&mut self, flow: &Flow, is_proxied: bool) -> Vec<Symbol> {
         // The two special cases below concern only connections that kube-vip has balanced itself.
         if is_proxied {
-            return self.current_receivers(flow);
+            return self.current_packet_receivers(flow);
         }
 
-        // Routers may send a routed VIP's packets to any host. Once the port is left to the service proxies, each host
-        // serves what it receives itself, so all must know the connections that kube-vip had balanced before.
+        // Routers may send a routed VIP's packets to any host. If the port was handed over to the service proxies, any
+        // host would serve them itself. So all hosts must know of this connection, which began before the handover.
         let entry = flow.port().and_then(|port| self.snapshot.frontends.get(&port));
         let is_served_by_every_proxy =
             entry.is_some_and(|entry| entry.frontend.delegated.is_some() && entry.frontend.routed);
 
-        // If the table selects no agent, the packets go to whichever host owns the VIP. Any peer can become the owner
-        // later, perhaps while this host cannot send reports. So all peers are told in advance, except in a large
-        // cluster.
+        // If the balancing table selects no host with an agent, as when the port has no backends, the packets go to
+        // whichever host owns the VIP. Any peer can become the owner later, perhaps while this host cannot send
+        // reports. So all peers are told in advance, except in a large cluster.
         let concerns_future_owners =
             self.snapshot.nodes.len() <= MAX_PEERS_TO_TELL && self.table_selects_no_agent(flow);
 
         if is_served_by_every_proxy || concerns_future_owners {
             return self.all_peers().collect();
         }
-        self.current_receivers(flow)
+        self.current_packet_receivers(flow)
     }
 
     /// Whether the table selects no host with an agent for a flow, as when its port has no backends.
     fn table_selects_no_agent(&mut self, flow: &Flow) -> bool {
         let Some(Selection { node, .. }) = self.selected_node(flow) else { return false };
-        node != THIS_NODE && !self.names.contains_key(&node)
+        node != THIS_NODE && !self.peers_by_index.contains_key(&node)
     }
 
     /// The peers that receive a flow's packets now, or would if this host failed.
@@ -328,7 +333,7 @@ impl<'a> HostLookup<'a> {
             return Vec::new();
         }
 
-        let mut hosts = self.current_receivers(flow);
+        let mut hosts = self.current_packet_receivers(flow);
         hosts.extend(self.failover_receiver(flow));
         // The VIP's owner is always included, because it keeps any packet for which the table selects no other agent.
         hosts.extend(self.snapshot.owner(&flow.vip.ip()));
@@ -352,10 +357,10 @@ impl<'a> HostLookup<'a> {
         // Without a balancing table for the flow's frontend, there is nobody to tell.
         let Some(Selection { is_routed, .. }) = self.selected_node(flow) else { return Vec::new() };
 
-        // Tell only the VIP's present owner. A future owner can serve the client with its own service proxy, whereas a
-        // report would make it forward the packets to this host, which may be dead by then.
+        // Tell only the VIP's present owner. A future owner must not forward the packets to this host, which may be
+        // dead by then. Its own service proxy can serve the client.
         if self.is_served_by_owners_proxy(flow) {
-            return self.current_receivers(flow);
+            return self.current_packet_receivers(flow);
         }
 
         let mut hosts = self.current_and_failover_receivers(flow);
@@ -390,11 +395,13 @@ impl<'a> HostLookup<'a> {
     fn failover_receiver(&mut self, flow: &Flow) -> Option<Symbol> {
         let port = flow.port()?;
         let entry = self.snapshot.frontends.get(&port)?;
-        let table = self.standby_tables.entry(port).or_insert_with(|| entry.standby_nodes());
+        // `standby_nodes` builds the balancing table without this host.
+        let table =
+            self.tables_without_this_host.entry(port).or_insert_with(|| entry.standby_nodes());
 
         let slot = entry.slot(flow)?;
         let node = table.get(slot)?;
-        self.names.get(node).copied()
+        self.peers_by_index.get(node).copied()
     }
 
     /// Looks up the host that a frontend's balancing table selects for a flow. Returns `None` if the frontend or the
@@ -405,11 +412,10 @@ impl<'a> HostLookup<'a> {
         // Routers may send the packets of a routed VIP to any host, and not only to one owner.
         let is_routed = entry.frontend.routed;
 
-        // If the port is left to the service proxy of the VIP's owner, its packets stay there, which is what an empty
-        // slot means. The local table would be wrong, because it names this host's own proxy. Such a port is never
-        // routed.
+        // The packets of such a port stay at the VIP's owner, so no node is selected. The local table does not apply:
+        // it names this host's own service proxy. Such a port is never routed.
         if self.is_served_by_owners_proxy(flow) {
-            return Some(Selection { node: EMPTY_SLOT, is_routed: false });
+            return Some(Selection { node: NO_NODE, is_routed: false });
         }
 
         let table = self.tables.entry(port).or_insert_with(|| entry.nodes());

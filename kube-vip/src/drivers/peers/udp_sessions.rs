@@ -21,7 +21,7 @@ const NEW_SESSION_SECONDS: u32 = 20;
 pub(super) struct UdpSessions {
     sessions: HashMap<Flow, Session>,
     /// The next scan finds the sessions of an earlier agent, which are not new.
-    awaits_scan_of_old_sessions: bool,
+    has_unscanned_inherited_sessions: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -43,22 +43,21 @@ impl Session {
 }
 
 impl UdpSessions {
-    pub(super) fn new(awaits_scan_of_old_sessions: bool) -> Self {
-        Self { awaits_scan_of_old_sessions, ..Self::default() }
+    pub(super) fn new(has_unscanned_inherited_sessions: bool) -> Self {
+        Self { has_unscanned_inherited_sessions, ..Self::default() }
     }
 
     /// Replaces the known sessions with those that a scan of the flow table has found, and returns the ones to report
     /// to peers.
     ///
-    /// In `records`, `since` is a session's last use, which is all that the flow table has. In the result, it is the
-    /// session's start.
+    /// The field `since` has two meanings: a session's last use in `records`, and its start in the result.
     pub(super) fn update(&mut self, records: &[Recorded], now: u32) -> Vec<Recorded> {
         // Known sessions are carried over first, so that the limit only turns away new ones.
         self.retain_scanned(records);
         // The first scan may find an earlier agent's sessions, which `new_session` backdates. Later scans find only
         // sessions that are really new.
         let new_session = self.new_session(now);
-        self.awaits_scan_of_old_sessions = false;
+        self.has_unscanned_inherited_sessions = false;
 
         let mut reports = Vec::new();
         for &Recorded { flow, since: last_used } in records {
@@ -91,20 +90,20 @@ impl UdpSessions {
     /// If two hosts have the same session, a recently started one is removed. Sessions that are inherited from an
     /// earlier agent are therefore backdated, so that they do not count as recent.
     fn new_session(&self, now: u32) -> Session {
-        let age = if self.awaits_scan_of_old_sessions { NEW_SESSION_SECONDS + 1 } else { 0 };
+        let age = if self.has_unscanned_inherited_sessions { NEW_SESSION_SECONDS + 1 } else { 0 };
         Session { started: now.saturating_sub(age), duplicate_reported_at: None }
     }
 
-    /// Handles a peer's report of a UDP session for which this host may have an entry (a flow) too. Returns whether the
-    /// local flow should be removed.
+    /// Handles a peer's report of a UDP session that this host may have too. Returns whether the local copy should be
+    /// removed.
     ///
-    /// Such a duplicate arises when a datagram of the peer's session reaches this host. Of the two copies, one gives
-    /// way if it is both recent and clearly the later one.
+    /// A local copy arises when a datagram of the peer's session reaches this host. A copy gives way if it is at most
+    /// [`NEW_SESSION_SECONDS`] old, and began more than a second after the other.
     pub(super) fn resolve_conflict(&mut self, reported: &Recorded, now: u32) -> bool {
         let Some(session) = self.sessions.get_mut(&reported.flow) else {
-            // A local flow that no scan has seen was never reported, so the peer keeps its own and this one must go.
-            // Before the first scan, however, it may be an old session of an earlier agent.
-            return !self.awaits_scan_of_old_sessions;
+            // If there is a local copy, no scan has seen it, so it was never reported and must go. Before the first
+            // scan, however, it may be an old session of an earlier agent.
+            return !self.has_unscanned_inherited_sessions;
         };
 
         let local_gives_way = gives_way(session.started, reported.since, now);
@@ -114,7 +113,7 @@ impl UdpSessions {
 
         let peer_gives_way = gives_way(reported.since, session.started, now);
         if !peer_gives_way {
-            // Both hosts keep their session. This one is reported again only once it has been used after this moment.
+            // Both hosts keep their copy. This host stops reporting its own until another datagram uses it.
             session.duplicate_reported_at = Some(now);
         }
         false
