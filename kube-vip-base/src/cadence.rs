@@ -32,6 +32,7 @@ pub const LAPSE: Duration = rounds(3.5);
 /// The silence after which a host's connections are reset.
 pub const RESET_AFTER: Duration = rounds(15.0);
 
+/// The duration of `count` probe intervals ([`ROUND`]), rounded down to whole milliseconds.
 pub const fn rounds(count: f64) -> Duration {
     Duration::from_millis((ROUND.as_secs_f64() * count * 1000.0) as u64)
 }

@@ -37,8 +37,10 @@ impl<T: Ord> CowSet<T> {
         self.0.starting_at(first).map(|(member, ())| member)
     }
 
-    /// The members that another set lacks, in order. Pages that both have in common are skipped.
+    /// The members that `other` lacks, in order. This is fast for related sets, because it skips the memory that they
+    /// share.
     pub fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> {
+        // A change's `old` side is from `self`, and its `new` side from `other`.
         self.0.changes(&other.0).filter(|change| change.new.is_none()).map(|change| change.key)
     }
 }

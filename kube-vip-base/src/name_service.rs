@@ -63,8 +63,8 @@ pub fn group_from_modules(user: &str) -> Option<u32> {
 
 /// The NSS sources, such as `files` and `dns`, in which this static program can look up a database such as `hosts`.
 ///
-/// These are the sources in `/etc/nsswitch.conf`, in its order, if glibc has all of them built in. If it lists none, or
-/// one that is a shared library, they are all built-in sources.
+/// These are the sources in `/etc/nsswitch.conf`, in its order, if glibc has all of them built in. If the file lists
+/// none, or one that needs a shared library, the result is the full list of built-in sources.
 pub fn built_in_sources(database: &str) -> Vec<String> {
     let mut sources = configured_sources(database);
     if sources.is_empty() || needs_shared_library(&sources) {

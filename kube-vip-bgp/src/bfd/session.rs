@@ -63,6 +63,7 @@ impl Session {
             diagnostic: NO_DIAGNOSTIC,
             last_received: None,
             last_sent: None,
+            // A poll makes the peer answer at once, instead of with its next periodic packet (§6.8.7).
             polling: true,
             owes_final: false,
             jitter_state: discriminator.get(),

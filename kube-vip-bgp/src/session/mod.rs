@@ -227,7 +227,7 @@ impl Session {
         self.offer_with(offer, Arc::default());
     }
 
-    /// Like [`Self::offer`], with shorter prefixes too.
+    /// Sets the routes to announce to the router: the host routes in `offer`, and the shorter prefixes in `aggregates`.
     pub fn offer_with(&mut self, offer: Offer, aggregates: Arc<Aggregates>) {
         self.offer = Some(offer);
         self.aggregates = aggregates;
@@ -585,6 +585,7 @@ impl Session {
     /// Returns the attributes to send with a route: its `own`, merged with those configured for this router. During a
     /// graceful shutdown, a community and a local preference of 0 make routers prefer other paths (RFC 8326).
     fn attributes_to_send(&self, own: &Attributes, offer: &Offer) -> Attributes {
+        // `a.over(b)` has the communities of both. For the other attributes, `a` takes precedence.
         let merged = own.over(&self.settings.attributes);
         if !offer.shutting_down {
             return merged;

@@ -14,7 +14,7 @@ use super::stream::{LongStatus, Parts};
 const FIRST_ENTRIES: usize = 256;
 
 /// The group, for [`shorten_list`], of the notable entries that need not be told apart.
-const DEFAULT_GROUP: &str = "";
+const SHARED_GROUP: &str = "";
 
 /// Not a variant of [`Request`](super::Request), because released callers match on that exhaustively.
 #[derive(Serialize, Deserialize)]
@@ -68,15 +68,15 @@ async fn select_services(
     let mut vips_without_service: BTreeSet<_> =
         vips.iter().take(SUMMARY_ROWS).map(|vip| vip.address).collect();
 
-    // The closure names a group for each Service that is worth keeping. Up to `SUMMARY_ROWS` of each group are kept,
-    // which is enough for those VIPs.
+    // The closure sorts the Services that are worth keeping into named groups. Each group keeps up to `SUMMARY_ROWS`.
     shorten_list(services, count_service_rows, |service| {
         let mut is_first_with_vip = false;
         for address in &service.addresses {
             is_first_with_vip |= vips_without_service.remove(address);
         }
         if is_first_with_vip {
-            return Some(DEFAULT_GROUP.to_owned());
+            // These share one group, which has room for one Service per VIP.
+            return Some(SHARED_GROUP.to_owned());
         }
 
         // Each kind of problem is a group of its own, so that a rare problem is kept too.
@@ -89,8 +89,9 @@ async fn select_services(
 /// Keeps the first frontends, and a few later ones that have a problem of any kind. Also returns the number of table
 /// rows that the others would have.
 async fn select_frontends(frontends: Parts<FrontendStatus>) -> (Vec<FrontendStatus>, RowCount) {
+    // `shorten_list` keeps a few entries of each named group. All frontends with a problem share one.
     shorten_list(frontends, count_frontend_rows, |frontend| {
-        has_problem(frontend).then(|| DEFAULT_GROUP.to_owned())
+        has_problem(frontend).then(|| SHARED_GROUP.to_owned())
     })
     .await
 }

@@ -297,7 +297,8 @@ fn write_request(
 
 /// The names of the instances that run on this host: those whose control socket accepts a connection.
 pub fn instances(dir: &Path) -> Vec<String> {
-    let mut all = other_instances(dir, "");
+    let exclude_none = "";
+    let mut all = other_instances(dir, exclude_none);
     all.retain(|name| UnixStream::connect(path(dir, name)).is_ok());
     all
 }

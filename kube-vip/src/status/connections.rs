@@ -67,15 +67,15 @@ impl IdleSince {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, since: Option<Instant>) {
+    fn set_idle_since(&self, since: Option<Instant>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 
     /// Marks the connection as busy until `answer` completes.
     pub(super) async fn busy_during<T>(&self, answer: impl Future<Output = T>) -> T {
-        self.set(None);
+        self.set_idle_since(None);
         let answer = answer.await;
-        self.set(Some(Instant::now()));
+        self.set_idle_since(Some(Instant::now()));
         answer
     }
 }

@@ -160,13 +160,13 @@ fn diagnose_peers(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     for peer in &status.peers {
         let id = &peer.id;
-        if let Some(degraded) = &peer.degraded {
-            found.push(Code::PathDegraded.about(id, degraded));
-        } else if let Some(reason) = &peer.reason {
+        if let Some(why_degraded) = &peer.degraded {
+            found.push(Code::PathDegraded.about(id, why_degraded));
+        } else if let Some(why_unreachable) = &peer.reason {
             let remedy = format!(
                 "start the agent on {id} or run `kube-vip doctor` there, and allow its peer port for UDP and TCP"
             );
-            found.push(Code::PeerUnreachable.condition(id, reason, remedy));
+            found.push(Code::PeerUnreachable.condition(id, why_unreachable, remedy));
         }
     }
 
@@ -191,6 +191,7 @@ fn diagnose_replication(status: &Status) -> Vec<Condition> {
             continue;
         }
 
+        // The same connection carries the peer's probe results for its backends.
         let message =
             format!("no connection to the agent on {id}, so its failing backends are not avoided");
         let remedy = "start that agent, or allow TCP to its peer port";
@@ -375,7 +376,7 @@ pub(crate) fn unhealthy(frontend: &FrontendStatus) -> Vec<Condition> {
 /// Why a backend gets no connections or fails its health check, as a condition's code and text. Returns `None` if it
 /// works, or if only a connection probe has found a failure, which is reported separately.
 fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
-    // `cause` is the code that belongs to the text in `reason`. It is unset if a connection probe is what has failed.
+    // The plan's reason to exclude the backend comes as a code and a text. A failed connection probe sets no code.
     if let Some(code) = backend.connections.cause
         && let Some(reason) = &backend.reason
     {
@@ -388,8 +389,8 @@ fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
         return Some((Code::BackendUnhealthy, health.error.as_deref()?));
     }
 
-    // `agreed` is the health verdict that the hosts share. If this host's last check has failed too, the backend is not
-    // simply "up here".
+    // `agreed` is the hosts' shared verdict on whether the backend is up. "Up here" also needs a last check without an
+    // error.
     let is_down_elsewhere = backend.agreed == Some(false);
     if is_down_elsewhere && health.error.is_none() {
         return Some((Code::BackendDownElsewhere, "up here, but down on other hosts"));
@@ -422,6 +423,7 @@ fn diagnose_proxy_backends(proxy: &ProxyStatus) -> Vec<Condition> {
             failures.push((backend.address, code, reason));
         }
     }
+    // Turn each failure into a condition. The total shows whether any backend still works.
     backends(&proxy.name, &failures, proxy.backends.len())
 }
 

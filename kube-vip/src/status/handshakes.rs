@@ -46,6 +46,8 @@ pub struct HandshakeStatus {
 }
 
 impl ConnectionStatus {
+    /// Whether there is nothing to report: no handshake counts, no problem, and no note that other frontends share the
+    /// backend.
     pub(super) fn is_empty(&self) -> bool {
         self.handshakes.is_none() && !self.shared && self.problem.is_none()
     }

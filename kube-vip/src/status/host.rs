@@ -141,6 +141,7 @@ impl ServerReport {
     pub(crate) fn render(&self, style: Style) -> String {
         let mut table = Table::new(&["BALANCER", "SERVER", "STATE", "OPEN", ""]);
         for server in &self.servers {
+            // If connections are forwarded to the server's host, only that host can count them.
             let note = server.counted_on.as_ref().map(|host| format!("counted on {host}"));
             table.row([
                 Cell::plain(&server.balancer),

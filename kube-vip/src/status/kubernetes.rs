@@ -53,9 +53,10 @@ pub struct FailoverDelay {
 
 impl fmt::Display for FailoverDelay {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { lease, seconds, protects } = self;
+        // The failover is delayed on purpose, to spare the connections that it would end.
+        let Self { lease, seconds, protects: protected_service } = self;
         write!(out, "Lease {lease} fails over after {seconds} s, because a move ends connections")?;
-        match protects {
+        match protected_service {
             Some(target) => write!(out, " to {target}"),
             None => out.write_str(" on its owner"),
         }
@@ -81,11 +82,13 @@ impl OutageStatus {
     /// Describes for the user what happens to the VIPs while the API server is unreachable. Returns `None` if no rule
     /// for that is known.
     pub(crate) fn effect(&self) -> Option<&'static str> {
+        // Under the `Link` rule, the only reason that is ever given is a node that does not answer pings.
+        let has_node_without_ping = self.reason.is_some();
         Some(match self.rule? {
             OutageRule::Alone => "addresses are kept (no other agent)",
-            // Under `Link`, agents take over from an owner that is silent on the addresses' link. A `reason` means that
-            // some node does not answer pings, which slows that detection down.
-            OutageRule::Link if self.reason.is_some() => {
+            // Under `Link`, agents take over from an owner that is silent on the addresses' link. Without ping, they
+            // notice that later.
+            OutageRule::Link if has_node_without_ping => {
                 "addresses are kept, but failover takes 4 s"
             }
             // Some Leases have a failover delay of their own, so no single time applies.

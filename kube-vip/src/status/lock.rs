@@ -212,6 +212,7 @@ impl VipLocks {
         // If one lock fails, those taken so far are dropped, and thus released.
         let mut new_locks = BTreeMap::new();
         for vip in wanted.iter().filter(|vip| !self.held.contains_key(vip)) {
+            // To save memory, only the first few lock files record their holder, so `lock` needs the count.
             let existing_locks = self.held.len() + new_locks.len();
             new_locks.insert(*vip, self.lock(*vip, existing_locks)?);
         }
@@ -287,9 +288,8 @@ impl Lock {
                     return Ok(Ok(file));
                 }
                 Err(TryLockError::WouldBlock) => {
-                    // An unprivileged process may have locked the file while it was world-readable. `is_held_by_others`
-                    // detects a holder that cannot be an agent, such as one that is not root. It must not block
-                    // startup, so the file is replaced.
+                    // An unprivileged process may have locked the file while it was world-readable. A holder that
+                    // cannot be an agent must not block startup, so the file is replaced.
                     let is_held_by_non_agent =
                         run_dir::is_held_by_others(&file) && is_file_at(&file, path);
                     if !is_held_by_non_agent {

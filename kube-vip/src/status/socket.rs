@@ -103,8 +103,9 @@ impl AgentSocket {
             "this agent balances nothing yet; `kube-vip doctor` without a name shows why";
         const NOT_BALANCING: &str = "this agent balances nothing";
 
-        // The three closures refuse requests for a connection's steps, for conditions, and for host commands.
-        self.serve_with_doctor(
+        // Run the full server, with handlers that refuse `kube-vip doctor NAME`, requests for conditions, and host
+        // commands.
+        self.serve_with_handlers(
             reply,
             |_| async { StepsResponse::Refused(NO_STEPS.to_owned()) },
             |_| async { ConditionsResponse::Refused(NOT_BALANCING.to_owned()) },
@@ -116,12 +117,12 @@ impl AgentSocket {
     /// Serves the control socket for ever. A task reads each client's request and queues it. This loop passes the
     /// request to the handler for its kind, and spawns another task to send the response.
     ///
-    /// `reply` handles the basic requests, one at a time. `check_steps` diagnoses the connections to a named Service,
-    /// `list_conditions` lists the problems within a scope, and `run_host_command` sends its own response.
-    pub(crate) async fn serve_with_doctor<F, S, C, H>(
+    /// `reply` handles the basic requests, one at a time. `diagnose_service` diagnoses the connections to a named
+    /// Service, `list_conditions` lists the problems within a scope, and `run_host_command` sends its own response.
+    pub(crate) async fn serve_with_handlers<F, S, C, H>(
         &self,
         mut reply: impl FnMut(Request) -> F,
-        check_steps: impl Fn(String) -> S,
+        diagnose_service: impl Fn(String) -> S,
         list_conditions: impl Fn(Scope) -> C,
         run_host_command: impl Fn(HostCommand, Responder) -> H,
     ) where
@@ -161,7 +162,7 @@ impl AgentSocket {
                         }
                     }
                     AnyRequest::Steps(StepsRequest { steps: service_name }) => {
-                        let response = check_steps(service_name);
+                        let response = diagnose_service(service_name);
                         tasks.spawn(async move { send(stream, response.await).await });
                     }
                 },

@@ -15,7 +15,8 @@ const SOCKET_SUFFIX: &str = ".sock";
 /// Suffix of the record of changed sysctls. An agent without eBPF leaves no other file.
 const SYSCTL_RECORD_SUFFIX: &str = ".forwarding";
 
-/// Lists the instances that have left a socket, a lock or a sysctl record in `dir`, whether or not they still run.
+/// Lists the instances that have left a socket, a lock or a sysctl record behind in `dir`, whether or not they still
+/// run.
 pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for path in files(dir)? {

@@ -29,12 +29,15 @@ const THIS_NODE: &str = "";
 struct FailurePeriod {
     since: Instant,
     last_seen: Instant,
-    has_event: bool,
+    is_event_sent: bool,
 }
 
 impl FailurePeriod {
+    /// Whether to send the failure's event now. It is due after [`EVENT_DELAY`]. After [`EVENT_WINDOW`], an earlier
+    /// owner is taken to have sent it.
     fn is_event_due(&self, now: Instant) -> bool {
-        !self.has_event && (EVENT_DELAY..EVENT_WINDOW).contains(&(now - self.since))
+        let failing_for = now - self.since;
+        !self.is_event_sent && (EVENT_DELAY..EVENT_WINDOW).contains(&failing_for)
     }
 
     /// Whether to keep this record. It is kept while the failure lasts, and for a while afterwards if an event was
@@ -42,7 +45,7 @@ impl FailurePeriod {
     fn should_keep(&self, now: Instant) -> bool {
         // The caller has set `last_seen` to this same `now` for every failure that it has just seen.
         let is_still_failing = self.last_seen == now;
-        is_still_failing || (self.has_event && now < self.last_seen + MAX_FAILURE_GAP)
+        is_still_failing || (self.is_event_sent && now < self.last_seen + MAX_FAILURE_GAP)
     }
 }
 
@@ -117,7 +120,7 @@ impl ConnectionEvents {
             return None;
         }
 
-        ongoing_failure.has_event = true;
+        ongoing_failure.is_event_sent = true;
         let about = Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) };
         Some(Event { about, warning: true, reason, action: "Forward", note })
     }
@@ -131,7 +134,7 @@ impl ConnectionEvents {
     ) -> &mut FailurePeriod {
         let entry = self.periods.entry((Arc::clone(uid), reason));
         let period =
-            entry.or_insert(FailurePeriod { since: now, last_seen: now, has_event: false });
+            entry.or_insert(FailurePeriod { since: now, last_seen: now, is_event_sent: false });
         period.last_seen = now;
         period
     }
@@ -166,7 +169,7 @@ fn all_failures<'a>(
     let mut failures = balancing_failures(inputs, &monitor.verdicts());
     for (port, clients_retry) in monitor.incomplete_ports() {
         // A port scan leaves handshakes incomplete too. Blame the replies only if the clients retry, which a scanner
-        // does not, or if this node is outside the VIP's network.
+        // does not, or if this node is outside the VIP's network, and so may have no route to the clients.
         let is_outside_network = is_off_link(port.address().ip());
         let suspects_replies = clients_retry || is_outside_network;
         if suspects_replies
@@ -180,8 +183,8 @@ fn all_failures<'a>(
 }
 
 /// Finds the Services and load balancers whose connections fail, or whose ports kube-vip cannot balance because of the
-/// host's firewall. Returns the most important failure of each, by name. None is marked `is_local`, so only the
-/// Service's reporting node sends its event.
+/// host's firewall. Returns the most important failure of each, by name. These failures are not specific to this node,
+/// so only one node sends each Service's event.
 fn balancing_failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Failure> {
     let mut failures = BTreeMap::new();
 

@@ -179,7 +179,8 @@ impl EventState {
     }
 
     /// Time until the next pending problem is due to be reported.
-    pub(super) fn settles_in(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn next_problem_due_in(&self, now: Instant) -> Option<Duration> {
+        // A problem has a start time only until it is reported, so `flatten` skips the reported ones.
         let pending = self.problems.values().flat_map(|problems| problems.values().flatten());
         pending.map(|since| (*since + GRACE_PERIOD).duration_since(now)).min()
     }
@@ -440,12 +441,12 @@ mod tests {
     fn a_condition_is_reported_once_it_has_lasted() {
         let mut event_state = EventState::new("n1");
         let start = Instant::now();
-        assert_eq!(event_state.settles_in(start), None);
+        assert_eq!(event_state.next_problem_due_in(start), None);
         let wrong = [news("1", &[], &[("AddressRefused", false)])];
         emit(&mut event_state, &wrong, (start, 1), false);
-        assert_eq!(event_state.settles_in(start), Some(GRACE_PERIOD));
+        assert_eq!(event_state.next_problem_due_in(start), Some(GRACE_PERIOD));
         assert_eq!(emit(&mut event_state, &wrong, (start + GRACE_PERIOD, 1), false).len(), 1);
-        assert_eq!(event_state.settles_in(start + GRACE_PERIOD), None);
+        assert_eq!(event_state.next_problem_due_in(start + GRACE_PERIOD), None);
     }
 
     #[test]

@@ -85,8 +85,8 @@ impl Reporter {
     }
 
     /// Time until the next pending Service problem is due to be reported.
-    pub(crate) fn settles_in(&self, now: Instant) -> Option<Duration> {
-        self.event_state.settles_in(now)
+    pub(crate) fn next_problem_due_in(&self, now: Instant) -> Option<Duration> {
+        self.event_state.next_problem_due_in(now)
     }
 
     /// Reports an address conflict on a VIP that this node owns.

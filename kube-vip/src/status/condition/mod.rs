@@ -128,7 +128,7 @@ impl Condition {
         self.with_severity(if is_error { Severity::Error } else { Severity::Warning })
     }
 
-    /// Lists it under the check that has found it.
+    /// Sets the topic under which this condition is listed, which is that of the check that has found it.
     pub(crate) fn under(self, topic: Topic) -> Self {
         Self { topic, ..self }
     }
@@ -138,7 +138,7 @@ impl Condition {
         format!("{}; {}", self.message, self.remedy)
     }
 
-    /// Appends the remedy to the message, for views that show only that.
+    /// Appends the remedy to the message, for views that show only the message.
     pub(crate) fn summarised(self) -> Self {
         Self { message: self.summary(), ..self }
     }

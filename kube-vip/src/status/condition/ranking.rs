@@ -42,6 +42,7 @@ impl Condition {
 /// Takes up to [`MAX_PER_TOPIC`] conditions: the first of each code, then the second of each, and so on, so that a
 /// common code cannot displace a rare one.
 fn take_some_of_each_code(mut group: Vec<NumberedCondition>) -> impl Iterator<Item = Condition> {
+    // This sorts by each condition's position among those of its code.
     group.sort();
     group.into_iter().take(MAX_PER_TOPIC).map(|numbered| numbered.condition)
 }

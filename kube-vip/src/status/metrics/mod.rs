@@ -362,6 +362,7 @@ fn add_frontend_metrics(
     page.add(Metric::Backends, total)?;
 
     let failing = frontend_series(frontends, |frontend| count_backends(frontend, is_failing));
+    // This metric is documented to be absent for a frontend without failing backends.
     page.add(BACKENDS_FAILING, failing.filter(|(_, count)| *count > 0.0))?;
 
     let healthy = frontend_series(frontends, |frontend| count_backends(frontend, is_healthy));
@@ -549,6 +550,7 @@ fn add_process_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
         (Metric::ResidentBytes, process.resident_bytes as f64),
         (Metric::VirtualBytes, process.virtual_bytes as f64),
         (Metric::OpenFiles, process.open_files as f64),
+        // The limit on open files.
         (Metric::MostFiles, process.most_files as f64),
         (Metric::Started, process.started),
     ] {

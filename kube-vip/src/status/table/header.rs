@@ -51,7 +51,7 @@ fn write_hooks(out: &mut String, status: &Status) {
     for uplink in &status.uplinks {
         let summary =
             format!("{}, {}", describe_ingress(uplink.xdp), describe_egress(uplink.egress));
-        let reason = unless_data_plane_reason(status, uplink.reason.as_deref());
+        let reason = omit_repeated_reason(status, uplink.reason.as_deref());
         write_line(out, &uplink.name, &summary, reason);
     }
 
@@ -61,16 +61,16 @@ fn write_hooks(out: &mut String, status: &Status) {
 
     for device in &status.reply_devices {
         let summary = format!("replies only, {}", describe_egress(device.egress));
-        let reason = unless_data_plane_reason(status, device.reason.as_deref());
+        let reason = omit_repeated_reason(status, device.reason.as_deref());
         write_line(out, &device.name, &summary, reason);
     }
 
-    let reason = unless_data_plane_reason(status, status.clients.reason.as_deref());
+    let reason = omit_repeated_reason(status, status.clients.reason.as_deref());
     write_line(out, "clients on this host", describe_clients_path(&status.clients), reason);
 }
 
 /// Returns `reason`, unless it is the data plane's own, which would otherwise be repeated on every line.
-fn unless_data_plane_reason<'a>(status: &Status, reason: Option<&'a str>) -> Option<&'a str> {
+fn omit_repeated_reason<'a>(status: &Status, reason: Option<&'a str>) -> Option<&'a str> {
     let data_plane_reason = status.data_plane.as_ref().and_then(|plane| plane.reason.as_deref());
     if reason == data_plane_reason { None } else { reason }
 }
@@ -131,6 +131,7 @@ fn write_line(out: &mut String, name: &str, summary: &str, reason: Option<&str>)
 /// the VIP's owner.
 fn describe_clients_path(clients: &ClientsStatus) -> &'static str {
     match (clients.way, clients.processes.as_str()) {
+        // `Led` means redirected by eBPF socket hooks. "all" extends that to the processes of containers.
         (ClientsPath::Led, "all") => "redirected to backends, in all network namespaces",
         (ClientsPath::Led, _) => "redirected to backends",
         (ClientsPath::Owner, _) => "through the owner",
@@ -166,12 +167,14 @@ fn write_quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
 /// Writes a line for each problem of the Raft quorum: VIPs that only some hosts configure, hosts on which the
 /// membership and the configuration disagree, and an error that keeps this host from participating.
 fn write_quorum_problems(out: &mut String, quorum: &QuorumStatus, style: Style) {
-    if !quorum.differing.is_empty() {
-        let vips: Vec<_> = quorum.differing.iter().map(ToString::to_string).collect();
+    let partly_configured_vips = &quorum.differing;
+    if !partly_configured_vips.is_empty() {
+        let vips: Vec<_> = partly_configured_vips.iter().map(ToString::to_string).collect();
         let _ = writeln!(out, "quorum: VIPs not configured on all hosts: {}", vips.join(", "));
     }
-    if !quorum.strangers.is_empty() {
-        let hosts = quorum.strangers.join(", ");
+    let mismatched_hosts = &quorum.strangers;
+    if !mismatched_hosts.is_empty() {
+        let hosts = mismatched_hosts.join(", ");
         let _ = writeln!(out, "quorum: {hosts}: membership differs from this host's configuration");
     }
     if let Some(error) = &quorum.trouble {
