@@ -34,7 +34,7 @@ pub struct FluxProbe {
     /// Index and MAC address of each uplink with a carrier.
     uplinks: Vec<(u32, Mac)>,
     /// The interfaces that might answer.
-    candidates: BTreeMap<String, Mac>,
+    possible_responders: BTreeMap<String, Mac>,
     /// Parents of macvlan uplinks. They receive clients' ARP requests but not our probes, so they always count.
     macvlan_parents: BTreeSet<String>,
 }
@@ -48,10 +48,10 @@ impl FluxProbe {
     pub fn of(uplinks: &[&String], links: &Links) -> Self {
         let uplinks: Vec<&Link> = uplinks.iter().filter_map(|name| links.get(*name)).collect();
 
-        let mut candidates = BTreeMap::new();
+        let mut possible_responders = BTreeMap::new();
         let mut macvlan_parents = BTreeSet::new();
         for (name, link) in links.iter().filter(|(_, link)| may_answer(link, &uplinks)) {
-            candidates.insert(name.clone(), link.mac);
+            possible_responders.insert(name.clone(), link.mac);
             // The parent of a macvlan uplink receives clients' ARP requests, but not our probes. So it is listed
             // separately, and always counts as answering.
             let is_parent = uplinks
@@ -67,7 +67,7 @@ impl FluxProbe {
         Self {
             address: subnet.map(|subnet| subnet.addr()),
             uplinks: connected.map(|uplink| (uplink.index, uplink.mac)).collect(),
-            candidates,
+            possible_responders,
             macvlan_parents,
         }
     }
@@ -77,7 +77,7 @@ impl FluxProbe {
     fn responders(&self) -> io::Result<BTreeSet<String>> {
         let mut found = BTreeSet::new();
         let Some(address) = self.address else { return Ok(found) };
-        if self.candidates.is_empty() {
+        if self.possible_responders.is_empty() {
             return Ok(found);
         }
 
@@ -90,7 +90,8 @@ impl FluxProbe {
         prober.listen(REPLY_TIMEOUT, |reply| {
             let is_for_uplink = self.uplinks.iter().any(|(_, mac)| *mac == reply.destination);
             if reply.address == address && is_for_uplink {
-                let answering = self.candidates.iter().filter(|(_, mac)| **mac == reply.mac);
+                let answering =
+                    self.possible_responders.iter().filter(|(_, mac)| **mac == reply.mac);
                 found.extend(answering.map(|(name, _)| name.clone()));
             }
         })?;
@@ -130,20 +131,20 @@ pub fn follow(mut inputs: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSe
     receiver
 }
 
-/// Probes for ARP flux after each of [`PAUSES`], and publishes in `found` the names of this host's other interfaces
+/// Probes for ARP flux after each of [`PAUSES`], and publishes in `output` the names of this host's other interfaces
 /// that answer ARP in place of an uplink.
-async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
+async fn probe(inputs: FluxProbe, output: &watch::Sender<BTreeSet<String>>) {
     for pause in PAUSES {
         sleep(Duration::from_secs(pause)).await;
         let mut responders = probe_once(inputs.clone()).await;
-        // The parent of a macvlan uplink answers clients, although our probes never reach it.
+        // Clients' ARP requests reach the parent of a macvlan uplink, but our probes do not. So it is always listed.
         responders.extend(inputs.macvlan_parents.iter().cloned());
 
-        found.send_if_modified(|published| {
+        output.send_if_modified(|published| {
             // Once an interface is listed, the agent sets `arp_ignore` on it, so it answers no later probe. It
             // therefore stays listed for as long as it is among the interfaces that could answer.
             for name in published.iter() {
-                if inputs.candidates.contains_key(name) {
+                if inputs.possible_responders.contains_key(name) {
                     responders.insert(name.clone());
                 }
             }
@@ -191,7 +192,7 @@ mod tests {
         let links = links.map(|(name, link)| (name.to_owned(), link)).into();
         let inputs = FluxProbe::of(&[&"mv0".to_owned()], &links);
         assert_eq!(inputs.address, "10.0.0.1".parse().ok());
-        assert!(inputs.candidates.keys().eq(["eth0", "wlan0"]), "{inputs:?}");
+        assert!(inputs.possible_responders.keys().eq(["eth0", "wlan0"]), "{inputs:?}");
         assert!(inputs.macvlan_parents.iter().eq(["eth0"]), "{inputs:?}");
     }
 }

@@ -237,6 +237,7 @@ impl AddressHistory {
             .retain(|_, since| since.is_none_or(|since| now.duration_since(since) < RETENTION));
     }
 
+    /// Returns all known addresses: those that DNS has now, and those that have recently disappeared from it.
     fn addresses(&self) -> Vec<IpAddr> {
         self.missing_since.keys().copied().collect()
     }

@@ -22,7 +22,9 @@ pub async fn listen(
     claims: mpsc::Sender<Claim>,
     moved: mpsc::Sender<IpAddr>,
 ) {
-    dispatch(events, claims, moved, Arc::default()).await;
+    // Nothing waits on this, so the events about backends that refuse a connection are ignored.
+    let backend_refused = Arc::default();
+    dispatch(events, claims, moved, backend_refused).await;
 }
 
 /// Reads the events of the eBPF programs and passes them on: address conflicts to `claims`, NAT clients with a new MAC

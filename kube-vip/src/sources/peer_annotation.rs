@@ -47,13 +47,16 @@ pub(crate) fn link_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     Some(annotation.addresses)
 }
 
-/// See [`PeerAnnotation::internal`]; empty without a valid annotation.
+/// Returns the Node's internal addresses as its agent has saved them in an annotation, before the kubelet reported a
+/// VIP instead. The list is empty without a valid annotation.
 pub(crate) fn node_addresses(node: &Node) -> Vec<IpAddr> {
-    let Some(text) = node.peers.get(SERVICES_PEER) else { return Vec::new() };
+    let agent_annotations = &node.peers;
+    let Some(text) = agent_annotations.get(SERVICES_PEER) else { return Vec::new() };
     serde_json::from_str::<PeerAnnotation>(text).map(|parsed| parsed.internal).unwrap_or_default()
 }
 
-/// Whether the node has an agent for Services that sends no claims, as those of the first releases.
+/// Whether the node's agent for Services sends no claims: the messages in which an agent tells the others that it holds
+/// a Lease. Agents of the first releases send none.
 pub(crate) fn sends_no_claims(node: &Node) -> bool {
     let Some(text) = node.peers.get(SERVICES_PEER) else { return false };
     serde_json::from_str::<PeerAnnotation>(text).is_ok_and(|parsed| parsed.claims.is_none())

@@ -12,8 +12,10 @@ const PAUSE_FACTOR: u32 = 20;
 /// share and which a Pod's teardown holds for hundreds of milliseconds.
 const MAX_TIME_PER_ENTRY: Duration = Duration::from_micros(250);
 
-/// The pause after dumping `entries` links, addresses or routes.
+/// Returns how long to pause after a netlink dump, to bound the CPU use of dumps. The dump `took` this long, and listed
+/// `entries` links, addresses or routes.
 pub(super) fn pause_after(took: Duration, entries: usize) -> Duration {
+    // Time beyond this cap was spent waiting for the kernel's RTNL lock, and cost no CPU.
     let work = took.min(MAX_TIME_PER_ENTRY.saturating_mul(entries.try_into().unwrap_or(u32::MAX)));
     DEBOUNCE.max(work * PAUSE_FACTOR)
 }

@@ -110,6 +110,8 @@ fn read() -> Unrouted {
     unrouted
 }
 
+/// The smallest network that the administrator shuts out with a discarding route, such as a blackhole. It serves as the
+/// example in a warning.
 fn smallest_banned_network(routes: &[Route]) -> Option<IpNet> {
     let bans = routes.iter().filter(|route| route.is_ban);
     bans.map(|route| route.destination).max_by_key(IpNet::prefix_len)
@@ -137,6 +139,8 @@ fn parse(payload: &[u8], all_addresses: IpNet) -> Option<Route> {
     Some(Route { destination, counts_as_routed: is_routed, is_ban: is_ban(&route.header) })
 }
 
+/// The address of the route's destination; `None` for a default route. If the attribute is repeated, the last one
+/// counts.
 fn destination_address(route: &RouteMessage) -> Option<IpAddr> {
     route.attributes.iter().rev().find_map(|attribute| match attribute {
         RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
@@ -145,10 +149,11 @@ fn destination_address(route: &RouteMessage) -> Option<IpAddr> {
     })
 }
 
-/// Whether this route makes its `destination` count as routed; `None` if the route is to be ignored.
+/// Whether this route makes its `destination` count as routed. `Some(false)` says that there is no route, and overrides
+/// any less specific one. `None` means that the route is ignored.
 ///
-/// A route of the main table that discards packets on purpose counts too. Otherwise kube-vip would take the route for
-/// missing, work around it, and serve the clients that it is meant to shut out.
+/// A route of the main table that discards packets on purpose counts as a route. Otherwise kube-vip would find another
+/// way for the replies, and so serve the clients that the route shuts out.
 fn counts_as_routed(route: &RouteHeader, destination: IpNet) -> Option<bool> {
     match route.kind {
         RouteType::Unicast => Some(true),

@@ -12,7 +12,7 @@ use super::state::{MAX_INTERVAL, MIN_INTERVAL, ProbeHistory};
 use crate::view::Mac;
 
 /// After a longer gap between probes, a history says nothing about the time in between.
-const MAX_GAP: Duration = Duration::from_secs(30);
+const MAX_TIME_BETWEEN_PROBES: Duration = Duration::from_secs(30);
 
 /// A host that answers for less time is finishing a handover, and is not expected back.
 const MIN_TIME_IN_USE: Duration = Duration::from_secs(1);
@@ -22,8 +22,8 @@ const WATCH_TIME: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub(crate) struct Incumbents {
-    /// Addresses in use, and when each was last probed.
-    in_use: BTreeMap<IpAddr, (ProbeHistory, Instant)>,
+    /// For each address in use, its probe results and the time of the last probe.
+    histories: BTreeMap<IpAddr, (ProbeHistory, Instant)>,
     /// When addresses became free.
     freed_at: BTreeMap<IpAddr, Instant>,
     last_check: Option<Instant>,
@@ -37,20 +37,21 @@ impl Incumbents {
     pub(crate) fn record_probe(
         &mut self,
         address: IpAddr,
-        answer: Option<Mac>,
+        responder: Option<Mac>,
         now: Instant,
     ) -> Option<Mac> {
         // Continue the address's history, unless its last probe was too long ago.
-        let mut history = match self.in_use.remove(&address) {
-            Some((history, probed_at)) if now - probed_at < MAX_GAP => history,
+        let mut history = match self.histories.remove(&address) {
+            Some((history, probed_at)) if now - probed_at < MAX_TIME_BETWEEN_PROBES => history,
             _ => ProbeHistory::default(),
         };
 
         // Read this first, because the history is reset when the address becomes free.
         let time_in_use = history.time_in_use();
-        history.record_probe(answer.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
+        history.record_probe(responder.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
 
-        let &ProbeResult::Somebody(mac) = history.answer() else {
+        let verdict = history.answer();
+        let &ProbeResult::Somebody(mac) = verdict else {
             // A host that has used the address for a while may come back. The entries of `freed_at` are probed again
             // later.
             if time_in_use >= MIN_TIME_IN_USE {
@@ -58,20 +59,21 @@ impl Incumbents {
             }
             return None;
         };
-        self.in_use.insert(address, (history, now));
+        self.histories.insert(address, (history, now));
         Some(mac)
     }
 
-    /// Frees an address whose incumbent will not return.
+    /// Marks `address` as free at once, because the host that was using it will not return.
     pub(crate) fn release(&mut self, address: &IpAddr) {
-        self.in_use.remove(address);
+        self.histories.remove(address);
     }
 
-    /// Returns the addresses that another host has stopped using lately, if it is time to probe whether it has come
-    /// back, and counts that probe as done. Otherwise returns an empty set.
+    /// Returns the addresses to probe now, and notes the time. The result is empty if no probe is due.
+    ///
+    /// These are addresses that another host has recently stopped using. The probes show whether it has come back.
     pub(crate) fn take_due(&mut self, now: Instant) -> BTreeSet<IpAddr> {
-        // Forget outdated entries.
-        self.in_use.retain(|_, (_, probed_at)| now - *probed_at < MAX_GAP);
+        // Forget the addresses that have not been probed for a while, and those that have long been free.
+        self.histories.retain(|_, (_, probed_at)| now - *probed_at < MAX_TIME_BETWEEN_PROBES);
         self.freed_at.retain(|_, freed_at| now - *freed_at < WATCH_TIME);
 
         let Some(last_freed_at) = self.freed_at.values().max() else { return BTreeSet::new() };

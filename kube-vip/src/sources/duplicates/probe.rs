@@ -76,7 +76,8 @@ fn node_and_proxy_macs(
     Ok(macs)
 }
 
-/// The MAC address of each of `addresses` that is in use on a segment. Blocks.
+/// Probes `addresses` on `segment` by ARP or NDP, and returns the MAC address that answers for each one in use. The
+/// thread blocks until the probes are done.
 fn responders(segment: Segment, addresses: Vec<IpAddr>) -> io::Result<Vec<Mac>> {
     let targets = addresses.into_iter().map(|address| (address, segment)).collect();
     Ok(probe_all(&targets)?.into_values().collect())

@@ -91,9 +91,10 @@ impl Resolver {
                         other => sender.send(other).await.ok()?,
                     }
 
+                    // Resolve any new names, and send the configuration unless the file is invalid.
                     self.await_new_names().await;
                     if file_error.is_none() {
-                        self.publish(&sender, None).await?;
+                        self.publish(&sender, file_error.as_ref()).await?;
                     }
                 }
                 _ = ticks.tick(), if self.may_have_names() => {
@@ -109,9 +110,11 @@ impl Resolver {
         }
     }
 
-    /// Whether some load balancer has the options in which backends are given by DNS name.
+    /// Whether any backend may be given by DNS name. Such backends are stored among a load balancer's extra options, so
+    /// there are none unless some load balancer has such options.
     fn may_have_names(&self) -> bool {
-        !self.loaded.features.host.balancers.is_empty()
+        let options_by_balancer = &self.loaded.features.host.balancers;
+        !options_by_balancer.is_empty()
     }
 
     /// Sends the configuration with the resolved backends, followed by `file_error` if there is one. Returns `None` if
@@ -221,8 +224,9 @@ impl Resolver {
         config
     }
 
-    /// Returns this host's addresses, which replace loopback addresses in DNS answers. If none are configured, they are
-    /// those of its interface, which are read only once some name has been resolved.
+    /// Returns this host's addresses, which replace loopback addresses in DNS answers.
+    ///
+    /// If none are configured, they are read from the host's interface. That is skipped while there are no DNS answers.
     async fn host_addresses(&self) -> Vec<IpAddr> {
         let mut host_addresses = self.loaded.local_peer.addresses.clone();
         let has_dns_answers = !self.addresses.is_empty();
@@ -250,13 +254,13 @@ fn add_backends(
     for balancer in &mut config.load_balancers {
         let features = Arc::make_mut(&mut config.features);
         let Some(options) = features.host.balancers.get_mut(&balancer.name) else { continue };
-        // `on` yields the VIPs that serve this load balancer.
-        let needs_ipv6 = !options.is_proxied && balancer.on(&config.vips).any(IpAddr::is_ipv6);
+        let has_ipv6_vip = balancer.on(&config.vips).any(IpAddr::is_ipv6);
+        let needs_ipv6 = !options.is_proxied && has_ipv6_vip;
         let loopback_replacements = if options.is_proxied { None } else { Some(host_addresses) };
 
         let mut backends = balancer.backends.to_vec();
-        for named in &options.names {
-            let Some(addresses) = resolved.get(&named.name) else { continue };
+        for dns_backend in &options.names {
+            let Some(addresses) = resolved.get(&dns_backend.name) else { continue };
             let mut usable = usable_addresses(addresses, loopback_replacements, &config.vips);
             // A dual-stack host would otherwise become two backends.
             if !needs_ipv6 && usable.iter().any(IpAddr::is_ipv4) {
@@ -264,7 +268,8 @@ fn add_backends(
             }
 
             for address in usable {
-                add_backend(named, address, &mut backends, &mut options.backends);
+                let options_by_backend = &mut options.backends;
+                add_backend(dns_backend, address, &mut backends, options_by_backend);
             }
         }
 

@@ -96,12 +96,15 @@ pub(super) fn read_regular(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Builds the error for the configuration file `source`, which cannot be read.
 pub(super) fn unreadable(source: &str, error: &std::io::Error) -> ConfigError {
     let remedy = match error.kind() {
         std::io::ErrorKind::NotFound => "; `kube-vip sample config` prints an example",
         _ => "",
     };
-    ConfigError::whole(source, None, format!("cannot be read: {error}{remedy}"))
+    // The error concerns the whole file, not one of its keys or lines.
+    let line = None;
+    ConfigError::whole(source, line, format!("cannot be read: {error}{remedy}"))
 }
 #[cfg(test)]
 mod tests {

@@ -13,11 +13,11 @@ use crate::view::firewall::{Action, Firewall, Rule, Sources, Stage};
 
 const MAX_WARNINGS: usize = 16;
 
-/// Compares the host's firewall rules with the frontends (VIPs and ports) that kube-vip balances. `policy` says for
-/// which of them netfilter translates the VIP, instead of the eBPF programs.
+/// Compares the host's firewall rules with the `balanced` frontends: the VIPs and ports that kube-vip serves. `policy`
+/// decides for each frontend whether netfilter or the eBPF programs translate its packets.
 ///
-/// The report lists the ports that must be left to the service proxy, such as kube-proxy, for some rule to work. It
-/// also warns of the rules that balanced packets bypass.
+/// The report warns of the rules that balanced packets bypass. It also lists the ports whose rules work only if the
+/// service proxy, such as kube-proxy, handles them.
 pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryPolicy) -> Report {
     let mut report = Report::default();
     if firewall.rules.is_empty() {
@@ -70,10 +70,11 @@ impl<'a> RuleWarnings<'a> {
     /// those rules from `unreported_rules`, so that each is reported only once.
     fn add_frontend(&mut self, check: &FrontendCheck<'_>, policy: &DeliveryPolicy) {
         // Under kube-proxy, the connections to other nodes' Pods pass through this node's netfilter. Under kube-vip
-        // they skip it, so a rule applies only to the local Pods. That needs a warning if kube-proxy runs here, and the
-        // user has left the Service's datapath on automatic.
-        let remote_traffic_skips_netfilter =
-            policy.is_automatic_beside_proxy(check.frontend) && has_remote_backend(check.frontend);
+        // they skip it, so a rule applies only to the local Pods. A user who has chosen the Service's datapath needs no
+        // warning of that.
+        let has_kube_proxy_and_default_datapath = policy.is_automatic_beside_proxy(check.frontend);
+        let warns_of_remote_pods =
+            has_kube_proxy_and_default_datapath && has_remote_backend(check.frontend);
 
         let mut rules = std::mem::take(&mut self.unreported_rules);
         rules.retain(|rule| {
@@ -81,7 +82,7 @@ impl<'a> RuleWarnings<'a> {
                 self.add_full_bypass(rule, *check.port, warning);
                 return false;
             }
-            if remote_traffic_skips_netfilter
+            if warns_of_remote_pods
                 && let Some(warning) = check.local_pods_only_warning(rule, policy)
             {
                 self.add_warning((rule.chain.to_string(), *check.port), warning);
@@ -164,24 +165,23 @@ pub(crate) fn helper_reason(rule: &Rule, port: &TransportAddr) -> Option<String>
         .then(|| format!("a rule in chain `{}` gives the port a conntrack helper", rule.chain))
 }
 
-/// If `rule` is in a NAT chain and is meant for `port`, returns that as the reason to leave the port to the service
-/// proxy.
+/// Explains why `port` must be left to the service proxy, if `rule` is a NAT rule that is meant for that port.
 ///
-/// Only the first translation of a connection takes effect. When kube-vip balances the port, its own translation takes
-/// the place of the rule's chain, whether it uses eBPF or netfilter.
+/// Only the first translation of a connection takes effect. If kube-vip balanced the port, its translation would come
+/// first, with eBPF as with netfilter, and the rule would have no effect.
 fn nat_rule_reason(rule: &Rule, port: &TransportAddr) -> Option<String> {
     let selector = &rule.selector;
     if rule.position.stage != Stage::Nat || selector.is_negated || !rule.matches(port) {
         return None;
     }
 
-    // A rule that meets none of these three conditions is taken to be for the node's own ports, as Docker's rules are.
     let (vip, ..) = *port;
     let names_vip = selector.addresses().any(|range| *range == (vip..=vip));
     let selects_clients = selector.sources != Sources::All;
     let closes_port =
         selector.action == Action::Deny && (selector.names_port() || selector.names_address());
 
+    // Any other rule is taken to be for the node's own ports, as Docker's rules are.
     (names_vip || selects_clients || closes_port)
         .then(|| format!("a rule in the NAT chain `{}` applies to the port", rule.chain))
 }
@@ -198,9 +198,10 @@ impl FrontendCheck<'_> {
     /// kube-vip, returns the reason.
     fn reason_for_proxy(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
         let chain = &rule.chain;
-        if self.lacks_original_destination(rule) {
+        if self.needs_vip_in_conntrack(rule) {
             return Some(format!("a rule in chain `{chain}` matches the original destination"));
         }
+        // The rule may assign a conntrack helper, as for FTP.
         if let Some(reason) = helper_reason(rule, self.port) {
             return Some(reason);
         }
@@ -217,10 +218,12 @@ impl FrontendCheck<'_> {
 
     /// Whether `rule` looks for this frontend's VIP in conntrack's original destination, but would not find it.
     /// Conntrack has the VIP there only if netfilter translates the packets, not if the eBPF programs do.
-    fn lacks_original_destination(&self, rule: &Rule) -> bool {
+    fn needs_vip_in_conntrack(&self, rule: &Rule) -> bool {
         let selector = &rule.selector;
-        let tests_original_destination =
-            selector.reads_original && selector.names_address() && !selector.is_negated;
+        // A negated rule lists the addresses to which it does not apply.
+        let is_for_listed_addresses = selector.names_address() && !selector.is_negated;
+        let tests_original_destination = selector.reads_original && is_for_listed_addresses;
+        // Without a backend, no packet is translated.
         tests_original_destination
             && !self.uses_netfilter
             && rule.matches(self.port)
@@ -248,16 +251,19 @@ impl FrontendCheck<'_> {
         !self.frontend.served_by().is_empty()
     }
 
-    /// Returns a warning if `rule` is meant for this frontend's packets, but matches none of them.
+    /// Returns a warning if all of this frontend's packets bypass `rule`, although it was written for them. Either the
+    /// rule expects the VIP but sees a Pod's address, or it expects a Pod's address and misses the packets that
+    /// netfilter translates.
     fn full_bypass_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
-        self.hidden_vip_warning(rule).or_else(|| self.hidden_pod_address_warning(rule, policy))
+        self.unmatched_vip_warning(rule)
+            .or_else(|| self.unmatched_pod_address_warning(rule, policy))
     }
 
     /// Returns a warning if `rule` is written for this frontend's VIP and port, but can never match because the
     /// destination has already been translated to a backend when the rule sees the packet.
-    fn hidden_vip_warning(&self, rule: &Rule) -> Option<String> {
+    fn unmatched_vip_warning(&self, rule: &Rule) -> Option<String> {
         let runs_before_translation = self.uses_netfilter && rule.sees_vip();
-        if runs_before_translation || !self.is_target_of(rule) {
+        if runs_before_translation || !self.is_written_for_frontend(rule) {
             return None;
         }
 
@@ -275,11 +281,16 @@ impl FrontendCheck<'_> {
     ///
     /// Such a rule works if the eBPF programs translate the VIP before the firewall sees the packet (the fast path). It
     /// fails if kube-vip leaves the translation to netfilter, because some other rule requires that.
-    fn hidden_pod_address_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
+    fn unmatched_pod_address_warning(
+        &self,
+        rule: &Rule,
+        policy: &DeliveryPolicy,
+    ) -> Option<String> {
         // Warn only if netfilter was chosen automatically, for a Service on a node with kube-proxy. A user who has
         // asked for netfilter needs no warning.
         let has_fallen_back_to_netfilter =
             self.uses_netfilter && policy.is_automatic_beside_proxy(self.frontend);
+        // `needs_fast_path` tests whether the rule restricts a Pod's address, and works only on the fast path.
         if !has_fallen_back_to_netfilter || !policy.needs_fast_path(rule, self.port, self.frontend)
         {
             return None;
@@ -312,7 +323,7 @@ impl FrontendCheck<'_> {
             && sees_translated_connections(rule)
             && (rule.matches(self.port) || self.matches_any_backend(rule));
         // Or it can be written for this very VIP and port, and do something other than accept.
-        let closes_port = !accepts(rule) && self.is_target_of(rule);
+        let closes_port = !accepts(rule) && self.is_written_for_frontend(rule);
         let keeps_clients_out = bans_clients || closes_port;
         if !is_on_path_to_local_pods || !keeps_clients_out {
             return None;
@@ -326,32 +337,32 @@ impl FrontendCheck<'_> {
         self.backends().iter().any(|backend| rule.matches(backend))
     }
 
-    /// Whether the firewall `rule` appears to be written for this frontend's VIP and port, as opposed to matching them
-    /// along with everything else. Such a rule would miss the packets once their destination is a backend.
-    fn is_target_of(&self, rule: &Rule) -> bool {
+    /// Whether the firewall `rule` appears to be written for this frontend's VIP and port, so that it stops matching
+    /// once the destination is a backend. A rule that matches the backends just as well does not count.
+    fn is_written_for_frontend(&self, rule: &Rule) -> bool {
         let (vip, ..) = *self.port;
         if !rule.matches(self.port) {
             return false;
         }
 
         let Some(range) = rule.selector.addresses().find(|range| range.contains(&vip)) else {
-            // The rule does not test the address, so only the port can tie it to the frontend. It must run where the
-            // destination is still the VIP, and some backend must use a port that the rule does not match.
+            // The rule tests only the port. It must run where the destination is still the VIP (`sees_vip`). If it
+            // matched the ports of all backends too, translation would make no difference to it.
             return rule.sees_vip() && self.backends().iter().any(|backend| !rule.matches(backend));
         };
         // A rule for a whole network around the VIP counts only if some backend lies outside that network.
         let names_only_vip = range.start() == range.end();
-        names_only_vip || self.is_target_of_network_rule(rule)
+        names_only_vip || self.is_network_rule_for_vip(rule)
     }
 
     /// Whether a firewall `rule` that names a whole network around this frontend's VIP appears to be written for the
     /// VIP. It does if some backend's address is outside that network: the rule then matches a packet while its
     /// destination is the VIP, but no longer after its translation.
-    fn is_target_of_network_rule(&self, rule: &Rule) -> bool {
-        // A rule that accepts a whole network is seldom meant for a VIP. Nor is a jump that runs where the destination
-        // is no longer the VIP, such as firewalld's jumps to its zones.
-        let is_jump = rule.selector.action == Action::Branch && !rule.sees_vip();
-        if accepts(rule) || is_jump {
+    fn is_network_rule_for_vip(&self, rule: &Rule) -> bool {
+        // Two kinds of rule are seldom meant for a VIP: one that accepts a whole network, and a jump after NAT, such as
+        // firewalld's jumps to its zones.
+        let is_jump_after_nat = rule.selector.action == Action::Branch && !rule.sees_vip();
+        if accepts(rule) || is_jump_after_nat {
             return false;
         }
 
@@ -361,10 +372,11 @@ impl FrontendCheck<'_> {
             .any(|(address, ..)| !rule.matches(&(address, port_number, protocol)))
     }
 
+    /// The address, port and protocol of each of the frontend's backends.
     fn backends(&self) -> Vec<TransportAddr> {
-        let (.., protocol) = *self.port;
-        let backends = self.frontend.served_by();
-        backends.keys().map(|address| (address.ip(), address.port(), protocol)).collect()
+        let (_vip, _port_number, protocol) = *self.port;
+        let backends_by_address = self.frontend.served_by();
+        backends_by_address.keys().map(|address| (address.ip(), address.port(), protocol)).collect()
     }
 }
 
@@ -374,9 +386,11 @@ fn has_remote_backend(frontend: &Frontend) -> bool {
 
 /// Whether connections that netfilter has translated reach `rule`, instead of being accepted by an earlier rule.
 fn sees_translated_connections(rule: &Rule) -> bool {
-    rule.position.shortcut.is_none()
+    let earlier_accept_rule = rule.position.shortcut;
+    earlier_accept_rule.is_none()
 }
 
+/// Whether `rule` accepts the destinations that it lists. A negated rule accepts all others instead.
 fn accepts(rule: &Rule) -> bool {
     rule.selector.action == Action::Accept && !rule.selector.is_negated
 }

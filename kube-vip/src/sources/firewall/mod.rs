@@ -75,12 +75,13 @@ pub(crate) struct Planned {
 }
 
 impl Planned {
-    /// Reports the firewall rules, and the route that bans clients if there is one, which the packets of the `balanced`
-    /// frontends bypass.
+    /// Reports what the packets of the `balanced` frontends bypass: firewall rules, and any route that shuts clients
+    /// out.
     fn check(&self, balanced: &Balanced) -> Report {
+        // The function `findings::check` covers the firewall rules.
         let mut report = check(&self.firewall, balanced, &self.policy);
-        if let Some(clients) = self.route_ban {
-            findings::warn_of_bypassed_route(&mut report, clients, balanced, &self.policy);
+        if let Some(banned_network) = self.route_ban {
+            findings::warn_of_bypassed_route(&mut report, banned_network, balanced, &self.policy);
         }
         report
     }
@@ -127,26 +128,28 @@ pub(crate) fn follow_planned(
     receiver
 }
 
-/// Checks the firewall rules in `planned` against the `balanced` frontends, and publishes a report. Repeats that
-/// whenever either input changes, until one of them closes.
+/// Checks the firewall rules against the frontends, and publishes a report. Repeats that whenever either changes, until
+/// one of their channels closes.
+///
+/// The rules come as a bare [`Firewall`], or as a [`Planned`], which adds the planner's choice of eBPF or netfilter.
 async fn keep_checking(
-    mut balanced: watch::Receiver<Balanced>,
-    mut planned: watch::Receiver<impl Clone + Into<Planned>>,
+    mut frontend_updates: watch::Receiver<Balanced>,
+    mut rule_updates: watch::Receiver<impl Clone + Into<Planned>>,
     reports: watch::Sender<Report>,
 ) {
     loop {
-        let frontends = balanced.borrow_and_update().clone();
-        let planned_now: Planned = planned.borrow_and_update().clone().into();
+        let frontends = frontend_updates.borrow_and_update().clone();
+        let rules: Planned = rule_updates.borrow_and_update().clone().into();
 
-        let work = spawn_blocking(move || timed(|| planned_now.check(&frontends)));
+        let work = spawn_blocking(move || timed(|| rules.check(&frontends)));
         let Ok((report, cpu_time)) = work.await else { return };
         publish(&reports, report);
 
         // Pause in proportion to the check's CPU time, to bound the load that a large firewall causes.
         beat::sleep(MIN_PAUSE.max(cpu_time * PAUSE_FACTOR)).await;
         let change = tokio::select! {
-            change = balanced.changed() => change,
-            change = planned.changed() => change,
+            change = frontend_updates.changed() => change,
+            change = rule_updates.changed() => change,
         };
         if change.is_err() {
             return;

@@ -51,8 +51,10 @@ impl Version {
 
 /// The tables of legacy iptables and ip6tables.
 fn legacy_tables() -> Vec<LegacyTable> {
-    let is_ipv4 = [true, false];
-    is_ipv4.map(LegacyTable::list).concat()
+    const IPV4: bool = true;
+    const IPV6: bool = false;
+
+    [IPV4, IPV6].map(LegacyTable::list).concat()
 }
 
 /// Reads the rules of nftables and of legacy iptables. Blocks.
@@ -155,14 +157,14 @@ impl Reader {
     /// track of how long they have been missing, and returns `None` after [`RELOAD_TIME`], or if there is nothing to
     /// restore.
     fn keep_rules_during_reload(&mut self, old: &Firewall, new: &Firewall) -> Option<Firewall> {
-        // `take` resets the timer, which stays reset on both paths that return `None`. If it was not running, the rules
-        // count as missing since the reading that has just produced `new`.
+        // Stop the timer. If it was not running, any missing rules have only just been noticed.
         let missing_since = self.rules_missing_since.take().unwrap_or(self.read_at);
         let restored = restore_missing_rules(old, new)?;
         if missing_since.elapsed() >= RELOAD_TIME {
             return None;
         }
 
+        // The firewall may still be reloading, so the timer runs on.
         self.rules_missing_since = Some(missing_since);
         Some(restored)
     }
@@ -184,17 +186,17 @@ fn read_with_retries() -> Firewall {
     unreadable
 }
 
-/// Adds back the rules of `old` that `new` may lack only because the firewall is in the middle of a reload. Returns
-/// `None` if there is nothing to add back.
+/// Returns a copy of `new` with those rules of `old` that it may lack only because the firewall is being reloaded, or
+/// `None` if there are none. The host's real firewall is not changed.
 pub(super) fn restore_missing_rules(old: &Firewall, new: &Firewall) -> Option<Firewall> {
     // If rules have only been removed, all of them are restored.
     if is_proper_subsequence(&new.rules, &old.rules) {
         return Some(old.clone());
     }
 
-    // Otherwise the new rules apply at once. Only the old rules that need netfilter's NAT are restored, which cannot
-    // override a new rule. Without them, kube-vip would switch to NAT in eBPF. When the rules return, they would drop
-    // the connections that were made meanwhile.
+    // Otherwise the new rules count at once. Of the old ones, keep only those that need netfilter's NAT, since they
+    // cannot override a new rule. If kube-vip forgot them, it would translate new connections in eBPF, and the rules
+    // would drop those connections after the reload.
     let mut merged = new.clone();
     for rule in &old.rules {
         // Such a rule either drops all forwarded packets that lack kube-proxy's mark, or tests whether netfilter has

@@ -178,9 +178,12 @@ fn stage_of(family: &str, chain: &BaseChain) -> Stage {
     const INET_INGRESS: u32 = 5;
     const NETDEV_INGRESS: u32 = 0;
 
+    let is_nat_chain = chain.translates;
     match (family, chain.hook) {
-        (_, PREROUTING) if chain.translates && chain.priority <= NAT_PRIORITY => Stage::Nat,
-        _ if chain.translates => Stage::Other,
+        // A NAT chain matters only in prerouting, and only if it does not come after the usual destination NAT.
+        (_, PREROUTING) if is_nat_chain && chain.priority <= NAT_PRIORITY => Stage::Nat,
+        _ if is_nat_chain => Stage::Other,
+        // The remaining arms are for chains of other types.
         ("netdev", NETDEV_INGRESS) | ("inet", INET_INGRESS) => Stage::BeforeNat,
         ("netdev", _) => Stage::Other,
         (_, PREROUTING) if chain.priority <= NAT_PRIORITY => Stage::BeforeNat,

@@ -22,18 +22,20 @@ pub(super) fn add_table(firewall: &mut Firewall, table: &Table) {
     firewall.has_kube_proxy |= table.name == "kube-proxy";
 
     let mut walk = Walk { firewall, table, visited: BTreeSet::new() };
+    let depth = 0;
     for (name, chain) in &table.chains {
         if let Some(stage) = chain.stage {
             let mut position = Position::default();
             position.stage = stage;
-            walk.visit_chain(name, position, 0);
+            walk.visit_chain(name, position, depth);
         }
     }
 
-    // The position of a chain that no base chain leads to is unknown, which the default stands for.
+    // Add the chains that no base chain leads to.
     let reached: BTreeSet<_> = walk.visited.iter().map(|(name, _)| *name).collect();
     for name in table.chains.keys().filter(|name| !reached.contains(name.as_str())) {
-        walk.visit_chain(name, Position::default(), 0);
+        let unknown_position = Position::default();
+        walk.visit_chain(name, unknown_position, depth);
     }
 }
 
@@ -47,8 +49,8 @@ impl<'a> Walk<'a> {
     /// Adds the rules of a chain to the firewall, and recursively those of the chains that it jumps to. `depth` counts
     /// the jumps so far.
     ///
-    /// `position` describes which packets reach the chain's first rule. It is updated after each rule, to describe
-    /// those that reach the next one.
+    /// `position` is the chain's place on a packet's path: its stage relative to NAT, and which packets get that far.
+    /// It is updated after each rule.
     fn visit_chain(&mut self, name: &'a str, mut position: Position, depth: usize) {
         let table = self.table;
         let Some(chain) = table.chains.get(name) else { return };
@@ -67,6 +69,7 @@ impl<'a> Walk<'a> {
 
                 // A jump to kube-proxy's forward chain shows that kube-proxy runs on this host.
                 self.firewall.has_kube_proxy |= target == PROXY_FORWARD_CHAIN;
+                // The target chain may accept or translate packets, which the later rules then do not see.
                 position = position_after_jump(position, target);
             }
 
@@ -75,7 +78,8 @@ impl<'a> Walk<'a> {
     }
 
     /// Adds a rule of `chain` to the firewall, unless it is irrelevant to balancing or repeats the last one. Also notes
-    /// whether it broadly drops packets for this host. `full_name` is the chain's name with its family and table.
+    /// whether it may drop incoming packets on any of this host's ports. `full_name` is the chain's name with its
+    /// family and table.
     fn add_rule(
         &mut self,
         full_name: &Arc<str>,
@@ -83,7 +87,8 @@ impl<'a> Walk<'a> {
         parsed: &ParsedRule,
         position: Position,
     ) {
-        // Ignore jumps to the chains of kube-vip, service proxies and network plugins.
+        // Ignore jumps to the chains that kube-vip, service proxies and network plugins manage, unless those may hold
+        // the administrator's rules.
         let table = &self.table.name;
         if parsed.targets.iter().any(|target| !may_hold_admin_rules(table, target)) {
             return;
@@ -92,6 +97,7 @@ impl<'a> Walk<'a> {
         let mut rule = Rule::default();
         rule.chain = Arc::clone(full_name);
         rule.handle = parsed.handle;
+        // The table or the rule may be limited to one IP version. `None` stands for both.
         rule.is_ipv4 = self.table.is_ipv4.or(parsed.is_ipv4);
         rule.position = position;
         rule.selector = parsed.selector.clone();
@@ -120,19 +126,20 @@ impl<'a> Walk<'a> {
 /// A position says where on a packet's path a rule runs (`stage`), and whether an earlier rule lets translated
 /// connections skip it (`shortcut`).
 fn position_after_jump(mut position: Position, target: &str) -> Position {
-    // kube-proxy translates the Services' packets in this chain, so later NAT rules get none of them.
+    // kube-proxy translates the Services' packets in this chain, so later NAT rules get none of them. `Other` is the
+    // stage of rules that are not on their path.
     if target == PROXY_NAT_CHAIN && position.stage == Stage::Nat {
         position.stage = Stage::Other;
     }
 
-    // kube-proxy's forward chain accepts the packets that have its mark. By setting that mark, kube-vip can get a
-    // packet past the later rules.
+    // kube-proxy's forward chain accepts the packets that have its mark. Record that, because kube-vip can set the mark
+    // to get a packet past the later rules.
     if target == PROXY_FORWARD_CHAIN {
         position.shortcut = Some(Shortcut::ProxyMark);
     }
 
-    // If a network plugin's chain comes after kube-proxy's, kube-vip must not set the mark: marked packets would skip
-    // the plugin's NetworkPolicies. The mark is not needed either, because the plugin accepts its Pods' packets.
+    // Undo that if a network plugin's chain follows, because marked packets would skip its NetworkPolicies. The plugin
+    // accepts its Pods' packets anyway, so they need no mark.
     let is_plugin_chain = PLUGIN_CHAINS.iter().any(|prefix| target.starts_with(prefix));
     if is_plugin_chain && position.shortcut == Some(Shortcut::ProxyMark) {
         position.shortcut = None;
@@ -144,7 +151,7 @@ fn position_after_jump(mut position: Position, target: &str) -> Position {
 /// position describes which packets get as far as a rule.
 fn position_after_verdict(mut position: Position, rule: &ParsedRule) -> Position {
     let selector = &rule.selector;
-    // After `ct status dnat accept`, translated connections skip the rest of the chain.
+    // `ct status dnat accept` gives translated connections a shortcut: they skip the rest of the chain.
     if selector.reads_nat_status && selector.action == Action::Accept {
         position.shortcut = Some(Shortcut::NatStatus);
     }
@@ -181,16 +188,18 @@ fn may_affect_balancing(rule: &Rule) -> bool {
         return false;
     }
 
-    // Translation changes the destination. A test that the parser did not understand ("opaque") may read it too. A test
-    // of the port matters only where the rule sees the untranslated destination (`sees_vip`).
-    let may_test_port = selector.names_port() || selector.is_opaque;
+    // Translation changes the destination, so a rule that tests it is affected. A test of the address always counts,
+    // since it may be meant for the VIP or for a backend. A test of the port counts only where the rule can see the
+    // VIP.
+    let has_unparsed_test = selector.is_opaque;
+    let may_test_port = selector.names_port() || has_unparsed_test;
     let depends_on_destination = selector.names_address() || (may_test_port && rule.sees_vip());
 
-    // These rules work only if netfilter translates the connection. They assign a conntrack helper, test the NAT
-    // status, or drop all forwarded packets that lack kube-proxy's mark (`closes_forwarding`).
-    let depends_on_netfilter_nat = selector.action == Action::AssignHelper
-        || selector.reads_nat_status
-        || rule.closes_forwarding();
+    // These rules work only if netfilter translates the connection.
+    let assigns_conntrack_helper = selector.action == Action::AssignHelper;
+    let requires_kube_proxy_mark = rule.closes_forwarding();
+    let depends_on_netfilter_nat =
+        assigns_conntrack_helper || selector.reads_nat_status || requires_kube_proxy_mark;
 
     // These rules are meant to keep some clients out. `bans_clients` means that a rule denies certain source addresses.
     // In a NAT chain, any denial or test of the source counts, because kube-vip's own translation takes that chain's
@@ -209,7 +218,8 @@ fn may_affect_balancing(rule: &Rule) -> bool {
 fn is_calico_host_policy(chain: &str, rule: &Rule) -> bool {
     let selector = &rule.selector;
     let names_destination = selector.names_address() || selector.names_port();
-    // Calico puts each inbound policy in a chain with this prefix.
+    // Calico puts each inbound policy in a chain whose name contains this. In its other chains, a rule counts only if
+    // it decides the fate of packets for certain destinations.
     let is_policy = chain.contains("cali-pi-") || (selector.has_verdict() && names_destination);
     rule.position.stage == Stage::BeforeNat && is_policy && may_affect_balancing(rule)
 }

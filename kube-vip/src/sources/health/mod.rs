@@ -93,7 +93,8 @@ impl Checks {
         let receiver = self.subscribe();
         tokio::spawn(async move {
             loop {
-                self.set(&wanted.borrow_and_update(), &Verdicts::new());
+                let no_saved_results = Verdicts::new();
+                self.set(&wanted.borrow_and_update(), &no_saved_results);
                 tokio::select! {
                     () = self.healths.closed() => return,
                     changed = wanted.changed() => if changed.is_err() { return },
@@ -119,7 +120,7 @@ impl Checks {
             task.abort();
         }
 
-        // The map stays locked during the closure, so a new task cannot publish before its entry exists.
+        // `send_if_modified` serves as a lock here, so that a new task cannot publish before its entry exists.
         let sender = self.healths.clone();
         sender.send_if_modified(|healths| {
             // A new check may continue from the result of one that it replaces.
@@ -129,7 +130,7 @@ impl Checks {
 
             let added: Vec<_> =
                 wanted.iter().filter(|check| !self.tasks.contains_key(check)).collect();
-            // Likewise, if a replaced check could not connect to its backend, the new one is listed as unreachable.
+            // A new check is listed as unreachable if the one that it replaces could not connect to its backend.
             self.unreachable.send_modify(|checks| update_unreachable(checks, wanted, &added));
 
             // The index staggers the first probes of the new checks.
@@ -171,7 +172,7 @@ struct EarlierResults<'a> {
 
 impl<'a> EarlierResults<'a> {
     /// Indexes the last results of the checks that have just `ended`, by what they probed and by their backend. `saved`
-    /// has the results that the previous agent on this host has left behind.
+    /// has the verdicts that the previous agent on this host has written to disk.
     fn new(ended: &'a Healths, saved: &'a Verdicts) -> Self {
         let mut results = Self { ended: BTreeMap::new(), was_up: BTreeMap::new(), saved };
         for (check, health) in ended {
@@ -189,8 +190,8 @@ impl<'a> EarlierResults<'a> {
     /// Returns the state in which a new health check starts. It continues from a check that has just ended and probed
     /// the same thing, or else from the result that the previous agent has saved.
     ///
-    /// Without either, the backend starts as down, with two exceptions: an API server, and a backend that was up
-    /// according to all its checks that have just ended.
+    /// Without either, the backend starts as down. There are two exceptions: an API server, and a backend whose old
+    /// checks were all passing when they ended.
     fn initial_health(&self, check: &Check, now: Instant) -> Health {
         // The key identifies what is probed, so a match means that only the timing or thresholds have changed.
         let probe_key = check.question();
@@ -198,8 +199,7 @@ impl<'a> EarlierResults<'a> {
             return Health::clone(health);
         }
 
-        // Only the checks of API servers hold their connection open. Those servers count as up until a probe fails,
-        // which is the state that `Health::unknown` gives.
+        // An API server counts as up until a probe fails. Only its check holds the connection open between probes.
         let presumed_up = Health::unknown(now);
         let holds_connection = check.how.held;
         if holds_connection {
@@ -219,8 +219,8 @@ impl<'a> EarlierResults<'a> {
 
 /// Updates the set of checks whose backend is `unreachable`, after the configured checks have changed to `wanted`.
 ///
-/// Checks that are no longer wanted leave the set. An `added` check takes the place of one of them if it probes the
-/// same thing, which is what [`Check::question`] identifies.
+/// Checks that are no longer wanted leave the set. An `added` check joins it if it probes the same thing as a check
+/// that has left. [`Check::question`] returns a key for what a check probes.
 fn update_unreachable(
     unreachable: &mut BTreeSet<Check>,
     wanted: &BTreeSet<Check>,

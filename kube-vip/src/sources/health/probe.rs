@@ -48,7 +48,7 @@ pub(crate) struct Prober {
     mysql_user: databases::mysql::UnknownUser,
     held_connection: Option<Stream>,
     closing_task: Option<JoinHandle<()>>,
-    api_server: Option<Readiness>,
+    api_server_client: Option<Readiness>,
 }
 
 /// How far a probe has come.
@@ -63,7 +63,9 @@ impl Prober {
     /// Prepares to run the probes of `check`.
     pub(crate) fn new(check: &Check) -> Self {
         // Unless TLS is configured for a database, the prober finds out by trial whether the server wants it.
-        let is_tls_configured = check.how.trust().is_some();
+        let settings = &check.how;
+        let certificate_verification = settings.trust();
+        let is_tls_configured = certificate_verification.is_some();
         let is_tls_optional = is_database(check) && !is_tls_configured;
         Self {
             check: check.clone(),
@@ -73,8 +75,8 @@ impl Prober {
             mysql_user: databases::mysql::UnknownUser::default(),
             held_connection: None,
             closing_task: None,
-            // Set only for a Kubernetes API server, which may have to be asked with credentials.
-            api_server: api_server::readiness(check),
+            // A client with credentials, if the backend is a Kubernetes API server.
+            api_server_client: api_server::readiness(check),
         }
     }
 
@@ -210,8 +212,8 @@ impl Prober {
         let stream = stream.insert(Box::new(socket));
         *is_connected = true;
 
-        // A database starts TLS within its own protocol. `start_tls` gets the custom test, because one kind of test
-        // tolerates a failed handshake.
+        // A database starts TLS within its own protocol. Any other server gets the handshake now. `start_tls` is given
+        // the custom test, because `Test::TlsHello` tolerates a failed handshake.
         if let Some(tls) = tls
             && !is_database(&self.check)
         {
@@ -235,7 +237,8 @@ impl Prober {
         match (&settings.probe, settings.test()) {
             (Probe::Http(probe), _) => {
                 *stage = "http".into();
-                Box::pin(check_http(&self.check, probe, stream, self.api_server.as_mut())).await
+                Box::pin(check_http(&self.check, probe, stream, self.api_server_client.as_mut()))
+                    .await
             }
             (_, Some(Test::Dialogue(steps))) => {
                 *stage = "send".into();
@@ -305,46 +308,47 @@ fn is_database(check: &Check) -> bool {
 
 /// Returns how a health check verifies the server's certificate, or `None` if it never uses TLS.
 fn tls_settings(check: &Check) -> Option<tls::Settings> {
-    // `probe` is the basic type of the check, TCP or HTTP. `test()` is an optional custom test on top of that, such as
-    // a database login.
-    let settings = &check.how;
-    let Some(trust) = settings.trust() else {
-        // These checks can use TLS although it is not configured, and then accept any certificate.
-        let may_use_tls = is_database(check) || settings.test() == Some(&Test::TlsHello);
+    let check_settings = &check.how;
+    let Some(trust) = check_settings.trust() else {
+        // TLS is not configured. Database checks and `TlsHello` can use it all the same, and then accept any
+        // certificate.
+        let may_use_tls = is_database(check) || check_settings.test() == Some(&Test::TlsHello);
         return may_use_tls.then(|| tls::Settings::new(Trust::Anybody));
     };
 
-    let verification = tls::Settings::new(trust.clone());
+    let verifying_tls = tls::Settings::new(trust.clone());
     // A TCP check without a server name verifies the certificate, but not the name in it.
-    if settings.probe == Probe::Tcp && settings.server_name().is_none() {
-        return Some(verification.for_any_name());
+    if check_settings.probe == Probe::Tcp && check_settings.server_name().is_none() {
+        return Some(verifying_tls.for_any_name());
     }
-    Some(verification)
+    Some(verifying_tls)
 }
 
 /// Performs an HTTP health check on `stream`. `probe` has its basic settings, such as the path and the accepted status
 /// codes.
 ///
-/// `api_server` is given if the backend is a Kubernetes API server. That is asked again with credentials if it rejects
-/// the anonymous request.
+/// `api_server_client` has credentials, and is given if the backend is a Kubernetes API server. It repeats the request
+/// if the server rejects the anonymous one.
 async fn check_http(
     check: &Check,
     probe: &HttpProbe,
     stream: &mut Stream,
-    api_server: Option<&mut Readiness>,
+    api_server_client: Option<&mut Readiness>,
 ) -> io::Result<()> {
     // The check may also customise the request, and the test of the response.
-    let test = match check.how.test() {
+    let settings = &check.how;
+    let http_options = match settings.test() {
         Some(Test::Http(test)) => test,
         _ => &HttpTest::default(),
     };
-    // A `held` check keeps its connection open between probes.
-    let keep_alive = check.how.held;
-    let request = http::request(probe, test, check.address(), keep_alive, check.is_http_1_0())?;
-    let status = http::perform(stream, request, probe, test).await?;
+    let keep_alive = settings.held;
+    let request =
+        http::request(probe, http_options, check.address(), keep_alive, check.is_http_1_0())?;
+    let status = http::perform(stream, request, probe, http_options).await?;
 
-    match api_server {
-        Some(server) => Box::pin(api_server::recheck_with_credentials(server, status)).await,
+    // An API server's check accepts the statuses 401 and 403, so a rejected request gets here.
+    match api_server_client {
+        Some(client) => Box::pin(api_server::recheck_with_credentials(client, status)).await,
         None => Ok(()),
     }
 }

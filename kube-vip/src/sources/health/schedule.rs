@@ -36,7 +36,8 @@ impl Schedule {
         self.next
     }
 
-    /// Schedules an early probe because the server closed the held connection.
+    /// Schedules an early probe, because the server has closed the connection that the check keeps open between probes.
+    /// The delay doubles each time, since some servers close every connection.
     pub(super) fn on_connection_closed(&mut self, now: Instant) {
         self.next = self.next.min(now + self.backoff);
         self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF, self.period.max(MIN_BACKOFF));

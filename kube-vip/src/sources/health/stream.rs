@@ -35,11 +35,13 @@ pub(super) struct Tls {
 impl Tls {
     /// Prepares the TLS client of a health check. The server's name defaults to its IP address.
     pub(super) fn new(check: &Check, config: Arc<ClientConfig>) -> Self {
-        let name = check.how.server_name().and_then(|name| name.to_owned().try_into().ok());
+        let settings = &check.how;
+        let name = settings.server_name().and_then(|name| name.to_owned().try_into().ok());
         Self {
             connector: config.into(),
             name: name.unwrap_or_else(|| check.address().ip().into()),
-            is_required: check.how.trust().is_some(),
+            // TLS is required if the check says how to verify the server's certificate.
+            is_required: settings.trust().is_some(),
         }
     }
 
@@ -51,9 +53,10 @@ impl Tls {
     }
 }
 
-/// Whether the server has failed a handshake in TLS's own terms.
+/// Whether a failed handshake still shows that the server speaks TLS, as when it has sent an alert.
 pub(super) fn is_tls_answer(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    // `InvalidMessage` means that the server's answer could not be parsed as TLS.
     cause.is_some_and(|cause| !matches!(cause, rustls::Error::InvalidMessage(_)))
 }
 

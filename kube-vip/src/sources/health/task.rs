@@ -25,7 +25,7 @@ const PROBATION_PERIOD: Duration = Duration::from_millis(500);
 /// Probes one backend and publishes its health in `healths` and `unreachable`, until the task is aborted.
 ///
 /// `health` is the initial state, and `start_index` this check's index among those that start together. `probe_permits`
-/// limits the concurrent probes of all checks, and an exiting agent waits for the read locks on `in_progress`.
+/// limits the concurrent probes of all checks. Probes hold a read lock on `in_progress`, which delays the agent's exit.
 pub(super) async fn run(
     check: Check,
     health: Health,
@@ -43,13 +43,19 @@ pub(super) async fn run(
         // A check may keep its connection open between probes. If the server closes it, the wait ends early.
         let was_closed_while_idle = wait_for_turn(&mut state.schedule, &mut prober).await;
         let Ok(_permit) = probe_permits.acquire().await else { return };
+        // The settings and the health tell whether this probe will end soon enough for the agent to wait for it.
         let exit_guard = delay_exit(&in_progress, settings, &state.health).await;
 
-        let ProbeReport { started, outcome, is_refused, is_server_stopping, failed_to_connect } =
-            run_probe(&mut prober, settings, was_closed_while_idle, exit_guard).await;
+        let ProbeReport {
+            started,
+            outcome,
+            has_server_stopped,
+            is_server_stopping,
+            failed_to_connect,
+        } = run_probe(&mut prober, settings, was_closed_while_idle, exit_guard).await;
         // Schedule the next probe, sooner if the server may be restarting. `reschedule` below can replace this schedule
         // once the backend's new state is known.
-        let may_be_restarting = is_refused || is_server_stopping;
+        let may_be_restarting = has_server_stopped || is_server_stopping;
         state.schedule.schedule_next(started, may_be_restarting);
 
         let before = state.health.clone();
@@ -58,27 +64,27 @@ pub(super) async fn run(
         if !is_conclusive {
             continue;
         }
-        state.update_health(settings, &before, started, is_refused);
+        state.update_health(settings, &before, started, has_server_stopped);
         state.reschedule(&check, started);
 
-        log_change(&check, &before, &state.health, is_refused);
+        log_change(&check, &before, &state.health, has_server_stopped);
         let transition = Transition { before: &before, after: &state.health, failed_to_connect };
         publish(&check, &transition, &healths, &unreachable);
     }
 }
 
-/// Takes a read lock on `in_progress` before a probe. An exiting agent waits for these locks, so that it does not break
-/// off a probe. It also takes the write lock, which makes new probes wait here.
+/// Takes a read lock on `in_progress`, which keeps the agent from exiting in the middle of a probe. Once the agent is
+/// exiting, it holds the write lock, so no new probe gets past this call.
 ///
-/// The lock is returned only if the probe's connection is expected to close soon: the backend is healthy, and the check
-/// does not hold its connection open. Otherwise it is released at once.
+/// Returns the lock only if the probe's connection is expected to close soon: the backend is healthy, and the check
+/// does not keep its connection open. Otherwise the agent need not wait for the probe.
 async fn delay_exit(
     in_progress: &Arc<RwLock<()>>,
     settings: &HealthCheck,
     health: &Health,
 ) -> Option<OwnedRwLockReadGuard<()>> {
-    // `sure` means that enough probes have completed for the state to be reliable.
-    let is_known_healthy = health.sure && health.error.is_none();
+    let has_enough_results = health.sure;
+    let is_known_healthy = has_enough_results && health.error.is_none();
     let holds_connection = settings.held;
 
     let guard = Arc::clone(in_progress).read_owned().await;
@@ -90,7 +96,7 @@ struct ProbeReport {
     started: Instant,
     outcome: Outcome,
     /// The server has refused the connection. This is set only for a check that holds its connection open.
-    is_refused: bool,
+    has_server_stopped: bool,
     /// The server has closed the held connection, and then failed the probe without refusing it.
     is_server_stopping: bool,
     failed_to_connect: bool,
@@ -115,21 +121,21 @@ async fn run_probe(
     // Only for a check that holds its connection does one refusal mean that the server has stopped. Other checks count
     // it as an ordinary failure.
     let holds_connection = settings.held;
-    let is_refused =
+    let has_server_stopped =
         holds_connection && matches!(outcome, Outcome::Failed { is_refused: true, .. });
     let failed_without_refusal = matches!(outcome, Outcome::Failed { is_refused: false, .. });
     let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
 
     // A server that is shutting down may accept one more connection and close it without responding. A periodic probe
-    // can run into that before the loss of the held connection is noticed. After a timeout, it is this host that has
-    // dropped the connection.
-    let was_closed_during_probe =
-        had_connection && !prober.has_open_connection() && started.elapsed() < settings.timeout;
-    // A server that refuses connections is no longer stopping: it has stopped.
+    // can run into that before the loss of the held connection is noticed.
+    let has_lost_connection = had_connection && !prober.has_open_connection();
+    // If the probe has timed out, this host has dropped the connection itself.
+    let was_closed_during_probe = has_lost_connection && started.elapsed() < settings.timeout;
     let was_closed = was_closed_while_idle || was_closed_during_probe;
+    // A server that refuses connections is no longer stopping: it has stopped.
     let is_server_stopping = was_closed && failed_without_refusal;
 
-    ProbeReport { started, outcome, is_refused, is_server_stopping, failed_to_connect }
+    ProbeReport { started, outcome, has_server_stopped, is_server_stopping, failed_to_connect }
 }
 
 /// What a conclusive probe has done to a check's health.
@@ -236,21 +242,21 @@ impl State {
     /// Marks the backend up or down after the probe that began at `started`, whose error is already in `self.health`.
     /// `before` is the health before that probe.
     ///
-    /// Also marks the state as reliable (`health.sure`) once there are enough results. With `is_refused`, the backend
-    /// is down at once.
+    /// Also sets `health.sure` once there are enough results to rely on the state. `has_server_stopped` overrides the
+    /// `fall` threshold.
     fn update_health(
         &mut self,
         settings: &HealthCheck,
         before: &Health,
         started: Instant,
-        is_refused: bool,
+        has_server_stopped: bool,
     ) {
         let passed = self.health.error.is_none();
 
-        // A check can count its period from the end of each probe, as HAProxy does. It then also follows HAProxy's rule
-        // that a new backend needs `rise` successes once it has failed.
-        let has_haproxy_timing = is_period_from_end(settings);
-        let needs_rise = has_haproxy_timing && passed && before.error.is_some();
+        // One option makes a check behave like HAProxy's, in two ways. The period counts from the end of each probe.
+        // And a new backend that has failed needs `rise` successes instead of one.
+        let imitates_haproxy = is_period_from_end(settings);
+        let needs_rise = imitates_haproxy && passed && before.error.is_some();
 
         if is_on_probation(settings, &self.health) && !needs_rise {
             // A new backend may still be starting, so each result applies at once. This probation ends with the
@@ -259,18 +265,21 @@ impl State {
             self.health.up = passed;
             self.health.sure = passed || started > self.first_probe + PROBATION;
         } else {
-            self.apply_thresholds(passed, is_refused);
+            self.apply_thresholds(passed, has_server_stopped);
         }
     }
 
     /// Counts a probe's result towards the `rise` or `fall` threshold, and marks the backend up or down once that is
-    /// reached. With `is_refused`, it is down at once.
+    /// reached. With `has_server_stopped`, it is down at once.
     ///
     /// The state counts as reliable (`sure`) after any success, or once it has changed.
-    fn apply_thresholds(&mut self, passed: bool, is_refused: bool) {
+    fn apply_thresholds(&mut self, passed: bool, has_server_stopped: bool) {
         self.health.sure |= passed;
-        let change =
-            if is_refused { self.threshold.force_down() } else { self.threshold.record(passed) };
+        let change = if has_server_stopped {
+            self.threshold.force_down()
+        } else {
+            self.threshold.record(passed)
+        };
         let Some(change) = change else { return };
 
         self.health.up = change == Change::Up;
@@ -292,7 +301,7 @@ impl State {
 
         // The period counts from the start of the probe or, as in HAProxy, from its end.
         let period_start = if is_period_from_end(settings) { Instant::now() } else { started };
-        // The backend's state decides only the time of the next probe. The schedule keeps the configured period.
+        // The backend's state decides when the next probe runs. The schedule's base period stays the configured one.
         let next_probe = period_start + period_for_state(check, &self.health);
         self.schedule = Schedule::new(settings.period, next_probe);
     }
@@ -304,18 +313,21 @@ fn is_period_from_end(settings: &HealthCheck) -> bool {
 
 /// Whether a backend is so new that each probe result applies at once, without the `rise` and `fall` thresholds.
 ///
-/// That lasts until its state is reliable (`sure`). A check that holds its connection open starts as up instead, and
-/// always applies the thresholds.
+/// That lasts until there are enough results to rely on its state. A check that holds its connection open has no
+/// probation: its backend starts as up, and the thresholds apply from the first probe.
 fn is_on_probation(settings: &HealthCheck, health: &Health) -> bool {
-    !health.sure && !settings.held
+    let has_enough_results = health.sure;
+    let holds_connection = settings.held;
+    !has_enough_results && !holds_connection
 }
 
 /// Whether the receivers must be woken: the backend has gone up or down, has got its first result, or has ended its
-/// probation, so that the thresholds now apply.
+/// probation. That is the initial phase, in which one probe is enough to change its state.
 fn is_significant_change(check: &Check, before: &Health, after: &Health) -> bool {
+    let settings = &check.how;
     before.up != after.up
         || before.is_pending() != after.is_pending()
-        || is_on_probation(&check.how, before) != is_on_probation(&check.how, after)
+        || is_on_probation(settings, before) != is_on_probation(settings, after)
 }
 
 /// Returns the time until the next probe. It is capped while there are too few results to rely on (`!health.sure`).
@@ -339,7 +351,7 @@ pub(crate) fn period_after(settings: &HealthCheck, is_up: bool, has_passed: bool
 }
 
 /// Logs that the backend has gone up or down. A new backend whose first probe passes is not logged.
-fn log_change(check: &Check, before: &Health, after: &Health, is_refused: bool) {
+fn log_change(check: &Check, before: &Health, after: &Health, has_server_stopped: bool) {
     let was_up = before.up || before.is_pending();
     if after.up == was_up {
         return;
@@ -348,7 +360,7 @@ fn log_change(check: &Check, before: &Health, after: &Health, is_refused: bool) 
     // During a new backend's probation, one result is enough to change its state.
     let took_one_probe = is_on_probation(&check.how, before);
     match &after.error {
-        Some(error) if is_refused => warn!(%error, "backend is down: {check} was refused"),
+        Some(error) if has_server_stopped => warn!(%error, "backend is down: {check} was refused"),
         Some(error) if took_one_probe => warn!(%error, "backend is down: {check} failed"),
         Some(error) => warn!(%error, "backend is down: {check} failed {} times", check.how.fall),
         None if took_one_probe => info!("backend is up: {check} succeeded"),

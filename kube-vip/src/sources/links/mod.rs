@@ -112,11 +112,12 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
 
         if let Some(vips) = drain_vip_events(first_event, &mut events) {
             publish_vip_events(&links, &vips);
-            // Pause briefly, so that a burst of events is handled as one batch. The arguments are the duration and the
-            // size of a dump, and there was none.
-            let shortest_pause = throttle::pause_after(Duration::ZERO, 0);
-            sleep(shortest_pause).await;
+            // Pause briefly, so that a burst of events is handled as one batch.
+            let dump_duration = Duration::ZERO;
+            let dumped_entries = 0;
+            sleep(throttle::pause_after(dump_duration, dumped_entries)).await;
         } else {
+            // The timer has fired, or the events are not just a few changes of VIPs.
             next_dump = dump_and_pause(&links).await;
         }
     }

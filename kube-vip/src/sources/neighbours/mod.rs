@@ -100,8 +100,8 @@ pub async fn follow(
     follow_at(wanted, Peers::none()).await
 }
 
-/// Like [`follow`], but probes neighbours less often where `peers` allows it: in a large cluster, and for the hosts
-/// that answer heartbeats anyway.
+/// Like [`follow`], but at a lower rate of probes where that is enough. `peers` says how large the cluster is, and
+/// which hosts answer heartbeats anyway.
 pub(crate) async fn follow_at(
     wanted: watch::Receiver<BTreeSet<IpAddr>>,
     peers: Peers,
@@ -377,7 +377,7 @@ impl Tracker {
 
     /// Publishes the table's next hops, if they differ from the published ones.
     fn publish(&self) {
-        if !self.table.has_hops(&self.hops.borrow()) {
+        if !self.table.hops_equal(&self.hops.borrow()) {
             self.hops.send_replace(self.table.hops());
         }
     }
@@ -421,24 +421,26 @@ fn record_neighbour(
     kernel_entry: Neighbour,
 ) -> bool {
     // If the kernel has deleted the entry, its last MAC address stays in use while it is being resolved again.
-    let neighbour = match kernel_entry {
+    let entry_to_use = match kernel_entry {
         Neighbour::Incomplete | Neighbour::Missing => {
-            let last_known = table.vanished(target, interface);
+            let last_known = table.last_known_if_deleted(target, interface);
             last_known.unwrap_or(kernel_entry)
         }
         _ => kernel_entry,
     };
-    table.record_lookup(target, Route::OnLink { interface }, neighbour);
+    table.record_lookup(target, Route::OnLink { interface }, entry_to_use);
 
     // Restoring an entry that was evicted from a full table would evict another, so that is left for later.
     let was_evicted =
-        matches!(neighbour, Neighbour::Vanished(_)) && table.is_under_eviction_pressure(target);
+        matches!(entry_to_use, Neighbour::Vanished(_)) && table.is_under_eviction_pressure(target);
     kernel_entry.needs_resolution() && !was_evicted
 }
 
-/// Whether a target that is checked every `factor` rounds has its turn. Routers always have.
+/// Whether a target that is checked every `factor` rounds has its turn in this `round`. A router is checked in every
+/// round.
 fn is_due(target: Target, round: u64, factor: u32) -> bool {
-    // An offset for each address spreads the targets over the rounds.
+    // An offset for each address spreads the targets over the rounds. It has only 32 bits, so the sum below cannot
+    // overflow.
     let offset = BuildHasherDefault::<DefaultHasher>::new().hash_one(target.address) >> 32;
     target.is_router() || (round + offset).is_multiple_of(factor.into())
 }

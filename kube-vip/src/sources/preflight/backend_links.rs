@@ -58,7 +58,8 @@ fn possible_uplinks<'a>(config: &Config, links: &'a Links) -> Vec<(&'a String, &
 }
 
 /// Returns the addresses of the backends that may lie behind an interface other than the uplinks, each with the index
-/// of its load balancer. Only balancers that may use NAT are considered.
+/// of its load balancer. Only balancers that may use NAT are considered, since only NAT can reach a backend that is not
+/// on a peer.
 fn backends_beyond_uplinks(config: &Config, links: &Links) -> Vec<(usize, IpAddr)> {
     let mut backends = Vec::new();
     for (index, balancer) in config.load_balancers.iter().enumerate() {
@@ -69,6 +70,7 @@ fn backends_beyond_uplinks(config: &Config, links: &Links) -> Vec<(usize, IpAddr
         for backend in balancer.backends.iter() {
             // Backends in Kubernetes are always reached over the uplinks.
             let belongs_to_service = backend.node.is_some();
+            // The "local server" is this node's Kubernetes API server.
             let is_control_plane = config.local_server.is_some();
             let is_in_kubernetes = belongs_to_service || is_control_plane;
             if !is_in_kubernetes && !is_reached_over_uplink(backend.address, config, links) {

@@ -48,11 +48,12 @@ fn check_limits(new: &Config, old: &Config) -> anyhow::Result<()> {
         ("frontends", new.limits.frontends, old.limits.frontends),
         ("backends", new.limits.backends, old.limits.backends),
     ] {
-        // A limit is at least twice the number of entries, because old and new ones coexist during an update. So half
-        // the new limit is an upper bound on the entries, and the old eBPF maps suffice if that fits.
-        let entries = new_limit / 2;
+        // A limit is at least twice the number of entries, to leave room for old and new ones during an update. A
+        // reload is allowed without that margin, as long as the entries themselves fit. The error names the full limit,
+        // which a restart allocates.
+        let max_entries = new_limit / 2;
         anyhow::ensure!(
-            entries <= allocated,
+            max_entries <= allocated,
             "limits.{what}: the file needs {new_limit}, but {allocated} were allocated at startup; \
              raising the limit requires a restart"
         );

@@ -260,16 +260,17 @@ fn is_own_address(net: &IpNet, config: &Config) -> bool {
     !address.is_loopback() && !is_ipv4_link_local && !is_vip
 }
 
-/// Returns an error message if the routed `vip` is an ordinary address of any interface. It may already be on any of
-/// them as a /32 or /128.
+/// Returns an error message if any interface has the routed `vip` with a subnet, which makes it one of the host's own
+/// addresses. A /32 or /128 is no conflict, because that is how VIPs are assigned.
 fn host_address_conflict(
     vip: IpAddr,
     config: &Config,
     links: &BTreeMap<String, Link>,
 ) -> Option<String> {
-    // Go kube-vip leaves the VIP on its WireGuard device, with the network's prefix.
-    let mut links =
-        links.iter().filter(|(_, link)| config.wireguard.is_none() || link.kind != "wireguard");
+    // Go kube-vip leaves the VIP on its WireGuard device, with the network's prefix. So those devices are ignored in
+    // WireGuard mode.
+    let is_ignored = |link: &Link| config.wireguard.is_some() && link.kind == "wireguard";
+    let mut links = links.iter().filter(|(_, link)| !is_ignored(link));
     links.find_map(|(name, link)| host_address_conflict_on(vip, name, link))
 }
 

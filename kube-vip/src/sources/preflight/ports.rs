@@ -16,7 +16,8 @@ pub fn check_host_ports(config: &Config) -> Result<(), ConfigError> {
     check(config, ephemeral_ports(), &reserved_ports().unwrap_or_default())
 }
 
-/// The ports for `natPorts: auto`. Listeners on them are not disturbed.
+/// Chooses the source ports for `natPorts: auto`, outside the kernel's ephemeral range if possible. The range may
+/// include ports on which a process listens, since NAT does not disturb those.
 pub(super) fn auto_range() -> PortRange {
     ephemeral_ports().map_or(DYNAMIC_PORTS, choose_range)
 }

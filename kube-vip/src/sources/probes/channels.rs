@@ -19,6 +19,9 @@ use crate::sources::links::Links;
 use crate::sources::neighbours::Hops;
 use crate::view::{Hop, ProbeHop};
 
+/// An answer that takes longer than this is not taken for a heartbeat's.
+const MAX_ROUND_TRIP: Duration = RESET_AFTER;
+
 pub(super) struct Channels {
     links: watch::Receiver<Links>,
     hops: watch::Receiver<Hops>,
@@ -83,10 +86,11 @@ impl Channels {
 
     /// A heartbeat for a peer's eBPF programs, which answer ahead of the host's firewall.
     ///
-    /// Its nonce is the time of sending, masked with a random value. The answer echoes the nonce, so the round-trip
-    /// time can be computed without keeping any state.
+    /// Its nonce is the time of sending, masked with a random value so that it cannot be guessed. The answer echoes the
+    /// nonce, so the round-trip time can be computed without keeping any state.
     pub(super) fn heartbeat_message(&self) -> Message {
         let sent_at = boot_time();
+        // `Question` is the kind of message that the eBPF programs answer.
         message(Kind::Question, self.nonce_mask ^ sent_at)
     }
 
@@ -95,7 +99,7 @@ impl Channels {
         // A heartbeat's nonce is its masked time of sending. Any other nonce unmasks to an implausible time.
         let sent_at = self.nonce_mask ^ answer.nonce;
         let age = Duration::from_nanos(boot_time().wrapping_sub(sent_at));
-        (age < RESET_AFTER).then_some(age)
+        (age < MAX_ROUND_TRIP).then_some(age)
     }
 
     /// Sends an ARP request or neighbour solicitation to the host at `address`, to see whether it is alive. Returns

@@ -70,6 +70,7 @@ impl EchoSocket {
     /// Waits until [`Self::receive`] may have a result. Cancel safe.
     pub(super) async fn readable(&self) {
         if let Ok(mut guard) = self.socket.readable().await {
+            // `receive` reads the socket without tokio, which would otherwise go on reporting it as readable.
             guard.clear_ready();
         }
     }

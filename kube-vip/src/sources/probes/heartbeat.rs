@@ -18,6 +18,12 @@ const ARP_CHECK_AFTER: [u32; 2] = [4, 6];
 /// A switch may answer ARP for a dead host, which is then down after this many rounds.
 const MAX_ARP_ONLY_ROUNDS: u32 = 4;
 
+/// The interval between the heartbeats of a host for which they do not work.
+const SLOW_INTERVAL: Duration = ROUND;
+
+/// An outage is short if it ends within this time after the host went down.
+const SHORT_OUTAGE: Duration = rounds(2.0);
+
 /// How long pings are distrusted once they seem to be limited.
 const PING_DISTRUST_TIME: Duration = rounds(30.0);
 
@@ -56,7 +62,7 @@ enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ArpCheck {
     NotAsked,
-    Asked,
+    Unanswered,
     Answered,
 }
 
@@ -71,9 +77,11 @@ pub(super) struct Rate {
 }
 
 impl Rate {
-    /// Whether a host that was probed at the rate `before` should get its next heartbeat early, because the interval
-    /// has shrunk to less than half. A host whose results the election already used was probed often enough.
-    pub(super) fn is_much_faster(self, before: Self) -> bool {
+    /// Whether a host should get its next heartbeat early, because the interval has shrunk to less than half of the one
+    /// `before`.
+    ///
+    /// That is needless if the old rate was already fast enough for the election.
+    pub(super) fn needs_early_heartbeat(self, before: Self) -> bool {
         !before.is_used_by_election && self.interval < before.interval / 2
     }
 }
@@ -84,7 +92,7 @@ pub(super) struct Heartbeat {
     pub(super) rate: Rate,
     state: State,
     /// The one that answered last. Only it is used until an answer is missing.
-    channel: Channel,
+    last_answer_channel: Channel,
     unanswered: u32,
     arp_check: ArpCheck,
     /// When the host last reached the limit of unanswered heartbeats.
@@ -101,7 +109,7 @@ impl Heartbeat {
             due,
             rate,
             state: State::NeverAnswered,
-            channel: Channel::Ping,
+            last_answer_channel: Channel::Ping,
             unanswered: 0,
             arp_check: ArpCheck::NotAsked,
             suspected_at: due,
@@ -135,14 +143,15 @@ impl Heartbeat {
         self.due = self.due.min(time);
     }
 
-    /// Updates the host's state when a heartbeat is due, and returns which probes to send. The heartbeat counts as
-    /// unanswered until a reply is recorded, and the next one is scheduled for that case.
+    /// Updates the host's state when a heartbeat is due, and returns which probes to send. Also schedules a retry,
+    /// because the heartbeat counts as unanswered until a reply is recorded.
     ///
     /// `last_message` is when the host's agent was last heard.
     pub(super) fn poll(&mut self, now: Instant, last_message: Option<Instant>) -> Probes {
         self.update_state(now, last_message);
         self.due = now + self.timeout();
 
+        // The channels are the ways to send it: as a ping, as a probe of the host's eBPF programs, or both.
         let probes = Probes { channels: self.channels(), needs_arp_check: self.needs_arp_check() };
         self.unanswered = self.unanswered.saturating_add(1);
         probes
@@ -153,7 +162,7 @@ impl Heartbeat {
     /// While no answer is outstanding, one channel is enough: the one that answered last, or ping for a new host.
     fn channels(&self) -> &'static [Channel] {
         let is_answer_outstanding = self.unanswered > 0;
-        match (self.state, self.channel) {
+        match (self.state, self.last_answer_channel) {
             (State::Up | State::NeverAnswered, Channel::Ping) if !is_answer_outstanding => {
                 &[Channel::Ping]
             }
@@ -162,11 +171,13 @@ impl Heartbeat {
         }
     }
 
-    /// Whether to ask the host by ARP too, which no firewall on it stops. Until it answers that, it is asked after
-    /// certain numbers of missed heartbeats, or each time if it has never answered anything.
+    /// Whether to ask the host by ARP too, which no firewall on it stops. Once it has answered ARP, it is not asked
+    /// again.
     fn needs_arp_check(&self) -> bool {
         let is_suspect = match self.state {
+            // Ask only after certain numbers of missed heartbeats.
             State::Late | State::NeverAnswered => ARP_CHECK_AFTER.contains(&self.unanswered),
+            // This host has answered neither heartbeats nor ARP so far, so ask every time.
             State::AbsentFromStart => true,
             _ => false,
         };
@@ -177,7 +188,7 @@ impl Heartbeat {
     /// `last_message` is when the host's agent was last heard.
     fn update_state(&mut self, now: Instant, last_message: Option<Instant>) {
         let has_missed_too_many = self.unanswered >= MISSED_BEATS;
-        let ignores_arp = self.arp_check == ArpCheck::Asked;
+        let ignores_arp = self.arp_check == ArpCheck::Unanswered;
         let answers_arp = self.arp_check == ArpCheck::Answered;
 
         match self.state {
@@ -201,9 +212,9 @@ impl Heartbeat {
     /// still in doubt. `last_message` is when the host's agent was last heard.
     fn state_while_arp_only(&self, now: Instant, last_message: Option<Instant>) -> State {
         let is_agent_alive = last_message > Some(self.suspected_at);
-        // If the host's last answer came from its eBPF programs, its firewall may block pings. Its silence may then
-        // only mean that those programs were removed.
-        let may_block_pings = self.channel != Channel::Ping;
+        // A host that last answered through its eBPF programs may block pings. If those programs are then removed, it
+        // falls silent although it is alive.
+        let may_block_pings = self.last_answer_channel != Channel::Ping;
 
         if is_agent_alive || may_block_pings {
             State::ProbesFiltered { until: now + PING_DISTRUST_TIME }
@@ -220,11 +231,13 @@ impl Heartbeat {
         match self.state {
             // The usual heartbeat interval, so that the host's return is noticed soon.
             State::Down => BEAT,
-            // Heartbeats do not work for these hosts, so they are sent only once a second (`ROUND`). A host that is
-            // absent from the start has never answered, and ignores ARP too.
-            State::AbsentFromStart | State::AnswersOnlyArp | State::ProbesFiltered { .. } => ROUND,
-            // This host has never answered either, but is not known to ignore ARP.
-            State::NeverAnswered if self.unanswered >= MISSED_BEATS => 2 * ROUND,
+            // Heartbeats do not work for these hosts: they answer nothing at all, only ARP, or have their probes
+            // filtered.
+            State::AbsentFromStart | State::AnswersOnlyArp | State::ProbesFiltered { .. } => {
+                SLOW_INTERVAL
+            }
+            // This host has never answered a heartbeat, but may be alive: it has answered ARP, or could not be asked.
+            State::NeverAnswered if self.unanswered >= MISSED_BEATS => 2 * SLOW_INTERVAL,
             // Quick retries, `RETRY` apart, show within a fraction of a second whether the host has died. On a slow
             // path they are spaced out, so that an answer can arrive before too many count as missed.
             State::NeverAnswered | State::Up | State::Late => RETRY.max(self.round_trip / 2),
@@ -233,7 +246,8 @@ impl Heartbeat {
 
     /// Postpones the next probe to `until`, except during the quick retries that decide whether a host has died.
     pub(super) fn postpone_unless_retrying(&mut self, until: Instant) {
-        let is_retrying_quickly = self.state != State::Down && self.timeout() < ROUND;
+        // Apart from a host that is down, only quick retries have a timeout below the slow interval.
+        let is_retrying_quickly = self.state != State::Down && self.timeout() < SLOW_INTERVAL;
         if !is_retrying_quickly {
             self.due = self.due.max(until);
         }
@@ -242,14 +256,14 @@ impl Heartbeat {
     /// Records that the host has been asked by ARP or neighbour discovery.
     pub(super) fn record_arp_request(&mut self) {
         if self.arp_check == ArpCheck::NotAsked {
-            self.arp_check = ArpCheck::Asked;
+            self.arp_check = ArpCheck::Unanswered;
         }
     }
 
     /// Records an ARP reply or neighbour advertisement from the host. It counts only after a request, because an
     /// unsolicited one does not show that the host can receive.
     pub(super) fn record_arp_reply(&mut self) {
-        if self.arp_check == ArpCheck::Asked {
+        if self.arp_check == ArpCheck::Unanswered {
             self.arp_check = ArpCheck::Answered;
         }
     }
@@ -269,7 +283,7 @@ impl Heartbeat {
         // A host that was probed on both channels may answer twice. The channel that answers first is used from now on.
         let is_first_answer = !self.has_answered_latest_heartbeat();
         if is_first_answer {
-            self.channel = channel;
+            self.last_answer_channel = channel;
         }
 
         match channel {
@@ -279,7 +293,8 @@ impl Heartbeat {
         self.schedule_next(now);
     }
 
-    /// Counts the answer to another probe as a heartbeat, unless the host is under suspicion.
+    /// Postpones the next heartbeat, because the host has just answered another probe. Does nothing unless the host
+    /// counts as up.
     pub(super) fn record_probe_answer(&mut self, now: Instant) {
         if self.state == State::Up {
             self.schedule_next(now);
@@ -326,16 +341,17 @@ impl Heartbeat {
     /// A host behind a router cannot be asked by ARP. If it limits its ping rate, it seems to go down briefly again and
     /// again, so a second short outage is taken for a rate limit.
     fn record_outage_and_detect_rate_limit(&mut self, now: Instant) -> bool {
+        // A host that could be asked by ARP, and still went down, has had a real outage.
         let was_asked_by_arp = self.arp_check != ArpCheck::NotAsked;
-        // An outage is short if it ends within two seconds (a `ROUND` is one) after the host went down.
-        let was_short_outage = now < self.suspected_at + 2 * ROUND;
+        let was_short_outage = now < self.suspected_at + SHORT_OUTAGE;
         if was_asked_by_arp || !was_short_outage {
             return false;
         }
 
-        // Two short outages are related if they lie within a minute, twice the time for which pings are distrusted.
+        // Two short outages count as a pattern if they are less than a minute apart.
         let previous_outage = self.last_short_outage.replace(now);
-        previous_outage.is_some_and(|time| now < time + 2 * PING_DISTRUST_TIME)
+        let max_gap = 2 * PING_DISTRUST_TIME;
+        previous_outage.is_some_and(|time| now < time + max_gap)
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) struct Hysteresis {
     losses: u32,
     passing_since: Option<Instant>,
     reopened: Option<Instant>,
-    hold: Duration,
+    hold_down_time: Duration,
 }
 
 impl Hysteresis {
@@ -48,7 +48,7 @@ impl Hysteresis {
         self.losses = 0;
         let since = *self.passing_since.get_or_insert(now);
         match self.state {
-            PathState::Blocked if now - since < self.hold => {}
+            PathState::Blocked if now - since < self.hold_down_time => {}
             PathState::Blocked => {
                 self.state = PathState::Open;
                 self.reopened = Some(now);
@@ -70,19 +70,24 @@ impl Hysteresis {
 
         if self.losses >= limit && self.state != PathState::Blocked {
             let is_relapse = self.reopened.is_some_and(|at| now - at < MAX_HOLD);
-            self.hold =
-                if is_relapse { (self.hold * 2).clamp(MIN_HOLD, MAX_HOLD) } else { MIN_HOLD };
+            self.hold_down_time = if is_relapse {
+                (self.hold_down_time * 2).clamp(MIN_HOLD, MAX_HOLD)
+            } else {
+                MIN_HOLD
+            };
             self.state = PathState::Blocked;
         }
     }
 
-    /// A probe that counted as lost was answered after all, so the next success reopens the path.
+    /// Records that a probe which counted as lost was answered after all. If the path is blocked, the next success
+    /// unblocks it without the usual wait.
     pub(super) fn record_late_answer(&mut self) {
         self.losses = 0;
-        self.hold = Duration::ZERO;
+        self.hold_down_time = Duration::ZERO;
     }
 
-    /// The baseline probe was lost, so the losses so far may have nothing to do with this path.
+    /// Forgets the losses so far, because the peer has not answered an ordinary packet either. They may thus have
+    /// nothing to do with this path.
     pub(super) fn record_inconclusive(&mut self) {
         self.losses = 0;
     }

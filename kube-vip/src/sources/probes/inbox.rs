@@ -95,6 +95,7 @@ impl Inbox {
     /// Takes all probe messages that have reached this host, whether or not the runtime has noticed them.
     pub(super) fn take_messages(&self) -> VecDeque<Received> {
         let mut state = self.lock();
+        // Draining queues the probe messages in `state.messages`, and returns only the other datagrams.
         for datagram in state.drain_sockets() {
             state.send_to_subscriber(datagram);
         }

@@ -100,11 +100,13 @@ impl Inputs {
             targets,
             // How much less often peers are probed in a large cluster.
             pace: watch::Sender::default(),
+            // The hosts that get heartbeats.
             heartbeats: watch::Sender::default(),
             // The hosts that answer again after an outage.
             returned: watch::Sender::default(),
             // The stopping peers to which this host no longer forwards.
             departed: watch::Sender::default(),
+            // When the election last heard from each host.
             messages: Messages::default(),
             digests: EndpointDigests::default(),
             // Whether to test for stateful firewalls between this host and its peers.
@@ -123,7 +125,7 @@ pub struct Notifier {
 }
 
 impl Notifier {
-    /// Subscribes to the other datagrams that arrive at the peer port.
+    /// Subscribes to the datagrams at the peer port that are not probe messages, such as the election's.
     pub(crate) fn other_datagrams(&self) -> Datagrams {
         self.inbox.subscribe()
     }
@@ -142,20 +144,24 @@ impl Notifier {
     /// it, or for at most [`GOODBYE_TIMEOUT`].
     pub(crate) async fn leave(&self) {
         let deadline = Instant::now() + GOODBYE_TIMEOUT;
+        // `notify` returns true while some peer may still forward to this host.
         while self.notify(Kind::Goodbye).await && Instant::now() < deadline {
             sleep(GOODBYE_INTERVAL).await;
         }
     }
 
-    /// Returns whether the notice must be repeated.
+    /// Has the failure detector's task send a `Hello` or `Goodbye` to the peers. Returns whether that must be repeated,
+    /// because some peer may still forward to this stopping host.
     async fn notify(&self, kind: Kind) -> bool {
-        let (done, finished) = oneshot::channel();
-        self.notices.send((kind, done)).await.is_ok() && finished.await == Ok(true)
+        let (reply, must_repeat) = oneshot::channel();
+        self.notices.send((kind, reply)).await.is_ok() && must_repeat.await == Ok(true)
     }
 }
 
 /// Probes the targets until all receivers are dropped.
 pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, Notifier) {
+    // This caller has no list of interfaces or next hops, so both stay empty. Only ARP checks and the test for stateful
+    // firewalls need them.
     let links = watch::Sender::default().subscribe();
     let hops = watch::Sender::default().subscribe();
     start(Inputs::new(targets), Results::default(), links, hops)
@@ -179,6 +185,8 @@ pub(crate) fn start(
     (probes, notifier)
 }
 
+/// Builds a message with this host's two versions: that of its flow hash (`hash`), and that of the program. `digest`
+/// and `age` are 0; a caller that needs them fills them in.
 fn message(kind: Kind, nonce: u64) -> Message {
     Message { kind, hash: HASH_VERSION, nonce, digest: 0, age: 0, version: VERSION }
 }

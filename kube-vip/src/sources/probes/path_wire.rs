@@ -56,13 +56,17 @@ pub(super) fn frame(
     to: SocketAddr,
     message: &Message,
 ) -> Vec<u8> {
-    // A forwarded packet has a client's source address, for which a reserved one stands in. Its TTL marks it as
-    // forwarded by a peer.
+    // A forwarded packet has a client's source address, so the probe uses a reserved address as the client. Its TTL is
+    // the one with which a host marks a packet that it forwards for the first time.
     let client = if to.is_ipv4() { CLIENT4 } else { CLIENT6 };
-    let forwarded_ttl = mark::ttl(0);
+    let earlier_attempts = 0;
+    let forwarded_ttl = mark::ttl(earlier_attempts);
     let (source, ttl) = match probe.traffic {
+        // An ordinary packet, which shows whether the peer answers at all.
         Traffic::Baseline => (from.ip(), DEFAULT_TTL),
+        // A client's packet, forwarded on the default link, on another link, or through a tunnel.
         Traffic::Direct | Traffic::OtherLink | Traffic::Tunnel => (client, forwarded_ttl),
+        // A backend's reply.
         Traffic::FromVip(vip) | Traffic::FromServiceVip(vip) => (vip, DEFAULT_TTL),
     };
 

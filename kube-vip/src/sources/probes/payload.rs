@@ -23,11 +23,12 @@ pub(crate) struct EndpointDigests {
 }
 
 impl Payload {
-    /// Encodes what follows the header of a message between agents: the sender's VIPs, and then the optional digest of
-    /// its endpoints. The digest is located by its position, so it is sent only with the VIPs.
+    /// Encodes what follows the header of a message between agents: the hashes of the sender's VIPs, and then the
+    /// optional digest of its endpoints. The receiver expects the digest right after the VIPs, so it is never sent
+    /// without them.
     pub(super) fn encode(self) -> Vec<u8> {
-        let Some(served) = self.served else { return Vec::new() };
-        let mut bytes = served.bytes().to_vec();
+        let Some(vip_hashes) = self.served else { return Vec::new() };
+        let mut bytes = vip_hashes.bytes().to_vec();
         if let Some(digest) = self.endpoints {
             bytes.extend(digest.to_be_bytes());
         }
@@ -46,11 +47,13 @@ impl Payload {
 }
 
 impl EndpointDigests {
+    /// Publishes the digest of this host's endpoints, if it has changed.
     pub(crate) fn set_own(&self, digest: Option<u64>) {
         self.own.send_if_modified(|own| std::mem::replace(own, digest) != digest);
     }
 
-    pub(super) fn set_peer(&self, address: IpAddr, digest: Option<u64>) {
+    /// Stores the digest of the endpoints of the peer at `address`. `None` removes it.
+    pub(super) fn set_peer_digest(&self, address: IpAddr, digest: Option<u64>) {
         self.peers.send_modify(|peers| {
             match digest {
                 Some(digest) => peers.insert(address, digest),

@@ -15,6 +15,10 @@ use super::verifier::Verifier;
 use crate::linux::beat;
 use crate::view::{Paths, Probe, ProbeReply, Served, StatefulSides};
 
+/// The probe interval for a peer that answers, unless the cluster is large.
+const USUAL_INTERVAL: Duration = ROUND;
+/// A peer that has answered before counts as silent after this long, in which three probes are lost.
+const SILENCE_TIMEOUT: Duration = LAPSE;
 /// The probe interval for a new peer, so that a starting cluster converges quickly.
 const FAST_INTERVAL: Duration = rounds(0.1);
 /// How long a new peer is probed at the fast interval.
@@ -40,12 +44,12 @@ const CHALLENGE_INTERVAL: Duration = rounds(2.0);
 pub(super) struct PeerState {
     pub(super) verifier: Verifier,
     /// `None` on a host that forwards nothing.
-    pub(super) tcp: Option<TcpTest>,
+    pub(super) tcp_test: Option<TcpTest>,
     /// What [`Self::status`] keeps saying until the first TCP test has ended.
     status_before_first_reply: Option<Probe>,
     /// When the peer appeared or returned.
     appeared_at: Instant,
-    due: Instant,
+    next_probe_at: Instant,
     /// Multiplies the intervals while the peer answers; see [`Pace`](crate::plan::Pace).
     slowdown: u32,
     /// Silence counts from here: the last reply, or the end of the longer interval after it.
@@ -62,7 +66,7 @@ pub(super) struct PeerState {
     peer_vips: Option<(Instant, Served)>,
     /// Whether a `Hello` has arrived since the last reply.
     has_handled_hello: bool,
-    challenge: Challenge,
+    own_challenge: Challenge,
     /// Something has happened since the last regular notice.
     must_send_notice: bool,
     /// When the peer last sent a valid proof. After that, unproven notices only trigger a challenge.
@@ -109,10 +113,10 @@ impl PeerState {
         Self {
             // Tests the network paths to the peer.
             verifier: Verifier::new(now),
-            tcp: None,
+            tcp_test: None,
             status_before_first_reply: None,
             appeared_at: now,
-            due: now,
+            next_probe_at: now,
             // The factor for the probe intervals, which is raised in a large cluster.
             slowdown: 1,
             silence_start: now,
@@ -126,7 +130,8 @@ impl PeerState {
             has_handled_hello: false,
             // The first probe is accompanied by a notice: a message with this host's VIPs.
             must_send_notice: true,
-            challenge: Challenge::none(now),
+            // To rule out spoofing, each side sends a random challenge, which the other echoes as proof.
+            own_challenge: Challenge::none(now),
             last_proof_at: None,
             peer_challenge: 0,
             // Random numbers are made by hashing a counter with random keys.
@@ -136,12 +141,13 @@ impl PeerState {
     }
 
     /// Starts or stops the periodic test for a stateful firewall between this host and the peer.
-    pub(super) fn enable_tcp_test(&mut self, now: Instant, is_enabled: bool) {
+    pub(super) fn set_tcp_test_enabled(&mut self, now: Instant, is_enabled: bool) {
         if !is_enabled {
-            self.tcp = None;
-        } else if self.tcp.is_none() {
-            self.tcp = Some(TcpTest::new(now));
-            // A peer that has answered already must not fall back to its earlier status while the test runs.
+            self.tcp_test = None;
+        } else if self.tcp_test.is_none() {
+            self.tcp_test = Some(TcpTest::new(now));
+            // While a new test has no result, `status` reports this saved status instead of the peer's replies. Clear
+            // it, so that a peer which is in use already stays in use.
             self.status_before_first_reply = None;
         }
     }
@@ -152,7 +158,7 @@ impl PeerState {
 
         // Each host tests whether its own TCP packets pass when the replies take another way. `OneWayTcp` means that
         // this host's test has failed, and `PeerOneWayTcp` that the peer's has.
-        let Some(tcp) = &mut self.tcp else { return };
+        let Some(tcp) = &mut self.tcp_test else { return };
         tcp.is_peer_blocked = blockages.contains(&Blockage::PeerOneWayTcp);
         if blockages.contains(&Blockage::OneWayTcp) {
             tcp.inherit_blockage();
@@ -162,7 +168,7 @@ impl PeerState {
     /// Advances the test for a stateful firewall between this host and the peer, and returns the TCP segments to send
     /// now.
     pub(super) fn poll_tcp(&mut self, now: Instant) -> Vec<Segment> {
-        let Some(tcp) = &mut self.tcp else { return Vec::new() };
+        let Some(tcp) = &mut self.tcp_test else { return Vec::new() };
         let was_blocked = tcp.is_blocked();
         let segments = tcp.poll(now, self.slowdown);
 
@@ -173,11 +179,13 @@ impl PeerState {
         segments
     }
 
-    /// Which ends of the path to the peer have a stateful firewall. A host has one if its TCP test is blocked, since
-    /// that test sends only one direction of a connection.
+    /// Which ends of the path to the peer have a stateful firewall.
+    ///
+    /// Each host tests that by sending TCP segments whose replies do not return to it. A stateful firewall drops such
+    /// segments, so the host's test counts as blocked.
     pub(super) fn stateful_firewalls(&self) -> StatefulSides {
         let mut sides = StatefulSides::default();
-        if let Some(tcp) = &self.tcp {
+        if let Some(tcp) = &self.tcp_test {
             sides.here = tcp.is_blocked();
             sides.at_peer = tcp.is_peer_blocked;
         }
@@ -194,7 +202,7 @@ impl PeerState {
         if is_much_faster {
             self.request_probe(soon);
             self.verifier.schedule_round(soon);
-            if let Some(tcp) = &mut self.tcp {
+            if let Some(tcp) = &mut self.tcp_test {
                 tcp.schedule_attempt(soon);
             }
         }
@@ -203,7 +211,7 @@ impl PeerState {
 
     /// When the next probe is due.
     pub(super) fn due(&self) -> Instant {
-        self.due
+        self.next_probe_at
     }
 
     /// If a probe is due, updates the peer's state and returns the probes to send. With `tests_mtu`, they may
@@ -212,7 +220,7 @@ impl PeerState {
     /// The update drops information that has grown too old, and marks the peer as silent if it has not answered in
     /// time.
     pub(super) fn poll_probes(&mut self, now: Instant, tests_mtu: bool) -> Vec<LivenessProbe> {
-        if now < self.due {
+        if now < self.next_probe_at {
             return Vec::new();
         }
 
@@ -231,7 +239,7 @@ impl PeerState {
         }
 
         self.last_probe_at = now;
-        self.due = now + self.next_interval(now, silence);
+        self.next_probe_at = now + self.next_interval(now, silence);
         self.create_probes(tests_mtu)
     }
 
@@ -244,12 +252,12 @@ impl PeerState {
             // A new peer is probed rapidly, so it needs no time beyond its grace period. If probing is slowed down, it
             // gets a longer timeout.
             State::Pending => !self.is_slowed_down() || silence >= SLOW_INITIAL_TIMEOUT,
-            // The timeout, `LAPSE`, is the time in which three probes are lost. If this process was paused, it may have
-            // passed without any probe being sent, so the peer must also have left one unanswered.
+            // Time alone is not enough, because a paused process sends no probes. The latest probe must also be
+            // unanswered.
             State::Answered => {
                 let has_unanswered_probe =
                     self.answer.is_none_or(|last| last.at < self.last_probe_at);
-                silence >= LAPSE && has_unanswered_probe
+                silence >= SILENCE_TIMEOUT && has_unanswered_probe
             }
             State::Silent | State::Left => false,
         }
@@ -268,11 +276,10 @@ impl PeerState {
         } else if !self.is_slowed_down() && now - self.appeared_at < FAST_DURATION {
             FAST_INTERVAL
         } else {
-            // Wait about a quarter of the silence so far, so that the end of a short outage is noticed soon. One
-            // interval is about a second, so seconds can be counted as intervals. The limit is `slowdown` intervals, by
-            // which an answer would postpone the next probe too.
-            let periods = (silence.as_secs() as u32 / 4).clamp(1, self.slowdown);
-            self.jittered_interval() * periods
+            // Wait about a quarter of the silence so far, so that the end of a short outage is noticed soon. But wait
+            // no longer than for a peer that answers, which is `slowdown` intervals. An interval is about a second.
+            let intervals = (silence.as_secs() as u32 / 4).clamp(1, self.slowdown);
+            self.jittered_interval() * intervals
         }
     }
 
@@ -310,9 +317,9 @@ impl PeerState {
     /// Rounds the times of the next probes to the tick that all periodic work of this process shares, so that an idle
     /// agent wakes less often.
     pub(super) fn align(&mut self, now: Instant) {
-        round_to_shared_tick(&mut self.due, now);
+        round_to_shared_tick(&mut self.next_probe_at, now);
         round_to_shared_tick(&mut self.verifier.due, now);
-        if let Some(tcp) = &mut self.tcp {
+        if let Some(tcp) = &mut self.tcp_test {
             round_to_shared_tick(&mut tcp.due, now);
         }
     }
@@ -327,8 +334,9 @@ impl PeerState {
         }
         self.reschedule_after_answer(now);
 
-        // This host also tests for a stateful firewall on the path to the peer. Until that test has a result, `status`
-        // hides the peer's first reply, and reports the status that is saved here.
+        // A new peer must not be used until the test for a stateful firewall has a result, since such a firewall would
+        // drop forwarded connections. So save the status from before its first reply, which `status` reports until
+        // then.
         if self.answer.is_none() {
             self.status_before_first_reply = Some(self.status());
         }
@@ -346,15 +354,15 @@ impl PeerState {
         self.outstanding.remove(index)
     }
 
-    /// Restarts the count of the peer's silence, because it has answered. In a large cluster, also postpones its next
-    /// probe by the slowdown factor, unless one has been requested for very soon.
+    /// Resets the time from which the peer counts as silent, because it has answered. In a large cluster, also
+    /// postpones its next probe by the slowdown factor, unless one has been requested for very soon.
     fn reschedule_after_answer(&mut self, now: Instant) {
-        let is_probe_imminent = self.due <= now + FAST_INTERVAL;
+        let is_probe_imminent = self.next_probe_at <= now + FAST_INTERVAL;
         if self.is_slowed_down() && !is_probe_imminent {
-            self.due = self.last_probe_at + self.jittered_interval() * self.slowdown;
-            // The peer cannot answer before it is probed again, so the extra wait must not count as silence. The count
-            // thus starts in the future: one usual interval (`ROUND`, without jitter) before the next probe.
-            self.silence_start = self.due - ROUND;
+            self.next_probe_at = self.last_probe_at + self.jittered_interval() * self.slowdown;
+            // The peer cannot answer before it is probed again. So only the last interval before that probe counts as
+            // silence, and the extra wait does not.
+            self.silence_start = self.next_probe_at - USUAL_INTERVAL;
         } else {
             self.silence_start = now;
         }
@@ -363,7 +371,7 @@ impl PeerState {
     /// Handles the `Hello` with which a peer announces that its data plane is up: probes it at once, sends it a notice
     /// with this host's state, and restarts the grace period before it can count as silent.
     ///
-    /// `Hello` is unauthenticated, so it counts only once until the peer replies to a probe.
+    /// Anyone can forge a `Hello`, so further ones are ignored until the peer replies to a probe.
     pub(super) fn handle_hello(&mut self, now: Instant) {
         if self.has_handled_hello {
             return;
@@ -372,8 +380,8 @@ impl PeerState {
         self.schedule_probe_with_notice(now);
         self.grace_until = now + INITIAL_TIMEOUT;
 
-        // Repeat the TCP test for stateful firewalls. The peer may have been upgraded to a release that answers it.
-        if let Some(tcp) = &mut self.tcp {
+        // Older releases ignore the test for stateful firewalls. Repeat it, since the peer may have been upgraded.
+        if let Some(tcp) = &mut self.tcp_test {
             tcp.schedule_attempt(now);
         }
     }
@@ -395,12 +403,12 @@ impl PeerState {
         self.request_probe(now);
     }
 
-    /// Handles a `Serves` message, in which the peer lists the VIPs that it serves. Stores those, and brings the next
-    /// probe forward if the message is news.
+    /// Handles the message in which the peer lists the VIPs that it serves. Stores them, and probes the peer at once if
+    /// they have changed.
     ///
     /// The source address may be spoofed, so we send the peer a random challenge, and `proof` is its echo of that.
-    /// Returns true if the message reports a change but lacks a valid proof, so that the caller must challenge the
-    /// peer.
+    /// Returns whether the caller must challenge the peer, which is so if a change was rejected for lack of a valid
+    /// proof.
     pub(super) fn handle_serves(
         &mut self,
         now: Instant,
@@ -416,15 +424,15 @@ impl PeerState {
 
         if is_proven && self.state == State::Left {
             // The peer is still running, so the `Goodbye` that marked it as stopped was spoofed. Probe it at once.
-            self.due = now;
+            self.next_probe_at = now;
         }
         if has_changed {
             // Reply with our own list of VIPs, which accompanies the probe.
             self.request_probe(now);
         } else if self.state == State::Silent && self.is_slowed_down() {
             // The peer is alive after all. In a large cluster its next probe may be far off, so bring that forward to
-            // one usual interval (`ROUND`) after the last one.
-            self.request_probe(self.last_probe_at + ROUND);
+            // one usual interval after the last one.
+            self.request_probe(self.last_probe_at + USUAL_INTERVAL);
         }
 
         self.peer_vips = served.map(|served| (now, served));
@@ -434,12 +442,12 @@ impl PeerState {
     /// Returns the random number that the peer must echo to prove that its messages are not spoofed. A new one is drawn
     /// if there is none yet (0), or after [`CHALLENGE_INTERVAL`].
     pub(super) fn issue_challenge(&mut self, now: Instant) -> u64 {
-        let Challenge { since, current, .. } = self.challenge;
+        let Challenge { since, current, .. } = self.own_challenge;
         if current == 0 || now - since >= CHALLENGE_INTERVAL {
-            self.challenge =
+            self.own_challenge =
                 Challenge { since: now, current: self.next_random(), previous: current };
         }
-        self.challenge.current
+        self.own_challenge.current
     }
 
     /// Records the peer's challenge.
@@ -456,7 +464,7 @@ impl PeerState {
     /// Whether `proof`, from a message of the peer, equals our current or previous random challenge. That shows that
     /// the source address is not spoofed. Records the time of a valid proof.
     pub(super) fn verify_proof(&mut self, now: Instant, proof: u64) -> bool {
-        let Challenge { since, current, previous } = self.challenge;
+        let Challenge { since, current, previous } = self.own_challenge;
         // The value 0 means "no proof". A challenge expires after two intervals, which are longer by the factor
         // `slowdown` in a large cluster.
         let is_valid = proof != 0
@@ -468,41 +476,46 @@ impl PeerState {
         is_valid
     }
 
-    /// Whether the peer has recently sent a valid proof. Older versions never do.
+    /// Whether the peer has recently echoed our random challenge, which proves that its address is not spoofed. Older
+    /// versions never do.
     fn peer_sends_proofs(&self, now: Instant) -> bool {
-        self.last_proof_at.is_some_and(|at| now - at < NOTICE_LIFETIME * self.slowdown)
+        // In a large cluster, the peer's messages are rarer by the factor `slowdown`.
+        let proof_lifetime = NOTICE_LIFETIME * self.slowdown;
+        self.last_proof_at.is_some_and(|at| now - at < proof_lifetime)
     }
 
-    /// Brings the next probe forward to `latest`, and has it accompanied by a message with this host's current state.
-    pub(super) fn request_probe(&mut self, latest: Instant) {
+    /// Makes the next probe due by `deadline`. A notice, the message with this host's current state, is sent along with
+    /// it.
+    pub(super) fn request_probe(&mut self, deadline: Instant) {
         // A peer that has said goodbye is not probed early. Its eBPF programs answer until they are detached, and such
         // an answer would bring it back into use.
         if self.state != State::Left {
-            self.schedule_probe_with_notice(self.due.min(latest));
+            self.schedule_probe_with_notice(self.next_probe_at.min(deadline));
         }
     }
 
-    /// Whether the next probe must be accompanied by a notice: the message with this host's VIPs and a challenge.
-    /// Clears any pending request for one.
+    /// Whether to send a notice along with the next probe, and clears any request for one. A notice is the message with
+    /// this host's VIPs, and with a random challenge that the peer echoes to prove its address.
     pub(super) fn take_notice_request(&mut self, now: Instant) -> bool {
         let was_requested = std::mem::take(&mut self.must_send_notice);
-        // A peer that answers and echoes our challenges needs a notice only when the challenge changes.
+        // A peer that answers and echoes our challenges needs a notice only when the challenge is due to be replaced.
         let is_established = self.state == State::Answered && self.peer_sends_proofs(now);
-        was_requested || !is_established || now - self.challenge.since >= CHALLENGE_INTERVAL
+        was_requested || !is_established || now - self.own_challenge.since >= CHALLENGE_INTERVAL
     }
 
     /// Schedules the next probe for `due`, together with a message about this host's state. If the peer does not
     /// answer, its silence counts from that time at the latest.
     fn schedule_probe_with_notice(&mut self, due: Instant) {
         self.must_send_notice = true;
-        self.due = due;
+        self.next_probe_at = due;
         self.silence_start = self.silence_start.min(due);
     }
 
-    /// Handles the `Goodbye` of a peer that is stopping. `proof` is its echo of our challenge.
+    /// Handles the `Goodbye` of a peer that is stopping. `proof` is its echo of our random challenge.
     ///
-    /// Returns true if the proof is invalid, so that the caller must challenge the peer. The caller does so even if the
-    /// message was accepted on trust: a proven reply would reveal that it was spoofed.
+    /// Returns whether the caller must challenge the peer, which is so if the proof is invalid. That applies even if
+    /// the `Goodbye` is accepted on trust: if it was forged, the peer's answer to the challenge shows that it still
+    /// runs.
     pub(super) fn handle_goodbye(&mut self, now: Instant, proof: u64) -> bool {
         let is_proven = self.verify_proof(now, proof);
         // Older versions never send a proof, so their notices are taken on trust.
@@ -515,7 +528,7 @@ impl PeerState {
     /// Marks a peer that has announced its shutdown as `Left`, and pauses its probes for [`GOODBYE_DELAY`].
     fn mark_as_left(&mut self, now: Instant) {
         if self.state != State::Left {
-            self.due = now + GOODBYE_DELAY;
+            self.next_probe_at = now + GOODBYE_DELAY;
             self.silence_start = now;
         }
         self.state = State::Left;
@@ -525,7 +538,7 @@ impl PeerState {
 
         // Forget our challenge, so that the peer's earlier messages cannot be replayed. Also forget its last proof (the
         // echo of a challenge), because it may return as an older version that sends none.
-        self.challenge = Challenge::none(now);
+        self.own_challenge = Challenge::none(now);
         self.last_proof_at = None;
     }
 
@@ -545,7 +558,8 @@ impl PeerState {
     /// When the next probe of any kind is due. The network paths, and TCP, are tested only while the peer answers
     /// liveness probes.
     pub(super) fn next_timer(&self) -> Instant {
-        if self.digest_if_answering().is_none() {
+        let is_answering = self.digest_if_answering().is_some();
+        if !is_answering {
             return self.due();
         }
 
@@ -553,7 +567,7 @@ impl PeerState {
         if let Some(due) = self.verifier.due() {
             next = next.min(due);
         }
-        if let Some(tcp) = &self.tcp {
+        if let Some(tcp) = &self.tcp_test {
             next = next.min(tcp.due);
         }
         next
@@ -565,7 +579,7 @@ impl PeerState {
         // Report the status from before the peer's first reply until the test for stateful firewalls has a result.
         // Otherwise connections could be forwarded to the peer in a way that such a firewall drops.
         if self.state == State::Answered
-            && self.tcp.as_ref().is_some_and(TcpTest::awaits_first_result)
+            && self.tcp_test.as_ref().is_some_and(TcpTest::awaits_first_result)
             && let Some(earlier) = self.status_before_first_reply
         {
             return earlier;
@@ -588,10 +602,11 @@ impl PeerState {
         }
     }
 
-    /// The usual interval between probes, [`ROUND`], with 10% jitter.
+    /// The usual interval between probes, [`USUAL_INTERVAL`], with 10% jitter.
     fn jittered_interval(&mut self) -> Duration {
-        let jitter = Duration::from_millis(self.next_random() % (ROUND.as_millis() as u64 / 5));
-        ROUND - ROUND / 10 + jitter
+        let jitter =
+            Duration::from_millis(self.next_random() % (USUAL_INTERVAL.as_millis() as u64 / 5));
+        USUAL_INTERVAL - USUAL_INTERVAL / 10 + jitter
     }
 
     /// An unpredictable number, for nonces and jitter.
@@ -603,7 +618,8 @@ impl PeerState {
 
 /// Converts the answer of a peer's eBPF programs into a [`ProbeReply`].
 fn probe_reply(message: &Message, received_at: Instant) -> ProbeReply {
-    // `hash` is the version of the peer's hash function, and `digest` identifies its hash seed.
+    // `hash` is the version of the peer's hash function, and `digest` identifies its hash seed. `age` is the number of
+    // seconds since its agent was last active.
     let Message { hash, digest, age, version, .. } = *message;
     ProbeReply {
         at: received_at,
@@ -611,19 +627,20 @@ fn probe_reply(message: &Message, received_at: Instant) -> ProbeReply {
         hash,
         digest,
         age,
+        // This flag would make the peer count as having no agent, whatever its `age`.
         stale: false,
-        // `PeerState::status` fills in the rest: whether full-size packets are lost, the results of the path probes,
-        // and the VIPs that the peer serves.
+        // `PeerState::status` fills in the rest: whether full-size packets are lost (`narrow`), the results of the path
+        // probes, and the VIPs that the peer serves.
         narrow: false,
         paths: Paths::default(),
         served: None,
     }
 }
 
-/// Rounds `due` to the nearest tick that all periodic work of this process shares. A time within half the usual probe
-/// interval is left alone, because it belongs to a retry or a timeout rather than to a routine probe.
+/// Rounds `due` to the nearest beat: the tick that all periodic work of this process shares. A time that is at most
+/// half a probe interval from `now` is left alone, because it belongs to a retry or a timeout.
 fn round_to_shared_tick(due: &mut Instant, now: Instant) {
-    let is_routine = *due > now + ROUND / 2;
+    let is_routine = *due > now + USUAL_INTERVAL / 2;
     if is_routine {
         *due = beat::nearest(*due);
     }

@@ -20,7 +20,7 @@ pub(super) const SEND_BUFFER: usize = 4 << 20;
 #[derive(Default)]
 pub(super) struct Sockets {
     pub(super) inbox: Inbox,
-    wanted: Vec<SocketAddr>,
+    local_addresses: Vec<SocketAddr>,
     open: Vec<(SocketAddr, Arc<UdpSocket>)>,
     /// Addresses that failed to bind, so that each failure is logged only once.
     failed: Vec<SocketAddr>,
@@ -29,17 +29,16 @@ pub(super) struct Sockets {
 impl Sockets {
     /// Opens and closes sockets to match the local addresses in `from`.
     pub(super) fn bind(&mut self, from: &[IpAddr], port: u16) {
-        self.wanted = from.iter().map(|address| SocketAddr::new(*address, port)).collect();
-        let wanted = &self.wanted;
+        self.local_addresses = from.iter().map(|address| SocketAddr::new(*address, port)).collect();
+        let wanted = &self.local_addresses;
         self.open.retain(|(address, _)| wanted.contains(address));
         self.failed.retain(|address| wanted.contains(address));
         self.bind_missing();
     }
 
-    /// Opens a socket for each wanted address that has none yet. A failure is logged once, and retried at the next
-    /// call.
+    /// Opens a socket for each local address that has none yet. A failure is logged once, and retried at the next call.
     pub(super) fn bind_missing(&mut self) {
-        for address in &self.wanted {
+        for address in &self.local_addresses {
             if self.open.iter().any(|(open, _)| open == address) {
                 continue;
             }
@@ -58,9 +57,9 @@ impl Sockets {
         }
     }
 
-    /// This host's address in the family of a peer's.
+    /// The local address and port from which to send to `peer`: the one that has the same IP version.
     pub(super) fn source_for(&self, peer: IpAddr) -> Option<SocketAddr> {
-        self.wanted.iter().copied().find(|address| address.is_ipv4() == peer.is_ipv4())
+        self.local_addresses.iter().copied().find(|address| address.is_ipv4() == peer.is_ipv4())
     }
 
     /// Sends a message, padded to an IP packet of `size` bytes if given.

@@ -26,12 +26,14 @@ impl Solicitor {
     /// Sends a unicast ARP request or neighbour solicitation for `address` to the host with this `mac`. Returns whether
     /// it was sent, which a rate limit may prevent.
     pub(super) fn solicit(&mut self, link: &Link, address: IpAddr, mac: Mac, now: Instant) -> bool {
+        // `sent` has only the requests of the last second, because `expire` removes older ones.
         if self.sent.len() >= MAX_FRAMES {
             return false;
         }
         self.sent.push_back(now);
 
         if self.socket.is_none() {
+            // This socket also receives the answers: it passes only ARP and neighbour discovery.
             let socket = PacketSocket::open_for_claims().and_then(AsyncPacketSocket::new);
             self.socket =
                 socket.inspect_err(|error| debug!(%error, "failed to listen for ARP")).ok();

@@ -23,17 +23,19 @@ pub(super) struct Table {
 #[derive(Default)]
 pub(super) struct Peer {
     pub(super) heartbeat: Option<Heartbeat>,
-    pub(super) data_plane: Option<DataPlane>,
+    pub(super) probed: Option<ProbedPeer>,
     /// Its place in the queue.
     due: Option<Instant>,
 }
 
-pub(super) struct DataPlane {
+pub(super) struct ProbedPeer {
     pub(super) target: Target,
     pub(super) state: PeerState,
 }
 
 impl Table {
+    /// Returns a peer's entry, creating it if necessary. Also marks it as `touched`, so that the next [`Self::commit`]
+    /// reschedules the peer and publishes its state.
     pub(super) fn get_or_insert(&mut self, address: IpAddr) -> &mut Peer {
         self.touched.insert(address);
         self.peers.entry(address).or_default()
@@ -50,17 +52,19 @@ impl Table {
         self.get_mut(address)?.heartbeat.as_mut()
     }
 
-    pub(super) fn data_plane_mut(&mut self, address: IpAddr) -> Option<&mut DataPlane> {
-        self.get_mut(address)?.data_plane.as_mut()
+    pub(super) fn probed_peer_mut(&mut self, address: IpAddr) -> Option<&mut ProbedPeer> {
+        self.get_mut(address)?.probed.as_mut()
     }
 
+    /// Yields all entries. Also marks them as `touched`, so that the next [`Self::commit`] reschedules the peers and
+    /// publishes their state.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&IpAddr, &mut Peer)> {
         self.touched.extend(self.peers.keys());
         self.peers.iter_mut()
     }
 
-    pub(super) fn data_planes(&self) -> impl Iterator<Item = (IpAddr, &DataPlane)> {
-        self.peers.iter().filter_map(|(address, peer)| Some((*address, peer.data_plane.as_ref()?)))
+    pub(super) fn probed_peers(&self) -> impl Iterator<Item = (IpAddr, &ProbedPeer)> {
+        self.peers.iter().filter_map(|(address, peer)| Some((*address, peer.probed.as_ref()?)))
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
@@ -98,7 +102,7 @@ impl Table {
         }
 
         let heartbeat = peer.heartbeat.as_ref().map(|heartbeat| heartbeat.due);
-        let probe = peer.data_plane.as_ref().map(|data_plane| data_plane.state.next_timer());
+        let probe = peer.probed.as_ref().map(|probed| probed.state.next_timer());
         peer.due = [heartbeat, probe].into_iter().flatten().min();
 
         if let Some(due) = peer.due {
@@ -113,10 +117,11 @@ impl Table {
     fn update_probes(&self, addresses: &BTreeSet<IpAddr>, probes: &mut Probes) -> bool {
         let mut has_changed = false;
         for address in addresses {
-            let probed_peer = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
+            let probed_peer = self.peers.get(address).and_then(|peer| peer.probed.as_ref());
             has_changed |= match probed_peer.map(|peer| peer.state.status()) {
                 Some(new) => {
                     let old = probes.insert(*address, new);
+                    // `says` is a comparison that ignores timestamps.
                     let is_same_result = old.is_some_and(|old| old.says(&new));
                     !is_same_result
                 }
@@ -135,10 +140,9 @@ impl Table {
     ) -> bool {
         let mut has_changed = false;
         for address in addresses {
-            let data_plane = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
-            let firewalls = data_plane
-                .map(|data_plane| data_plane.state.stateful_firewalls())
-                .unwrap_or_default();
+            let probed = self.peers.get(address).and_then(|peer| peer.probed.as_ref());
+            let firewalls =
+                probed.map(|probed| probed.state.stateful_firewalls()).unwrap_or_default();
 
             if firewalls.here || firewalls.at_peer {
                 has_changed |= paths.insert(*address, firewalls) != Some(firewalls);

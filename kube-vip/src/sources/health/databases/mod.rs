@@ -57,6 +57,8 @@ impl TlsChoice {
     }
 }
 
+/// Wraps an error `message` from the database server. `may_concern_tls` says that the server may object to the use or
+/// the lack of TLS, so that the next attempt should try the opposite.
 fn rejection(message: &[u8], may_concern_tls: bool) -> io::Error {
     let message = String::from_utf8_lossy(message).into_owned();
     io::Error::other(Rejection { message, may_concern_tls })

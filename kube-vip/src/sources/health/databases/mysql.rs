@@ -52,6 +52,7 @@ impl UnknownUser {
         }
     }
 
+    /// Changes the user name for the next login. [`Self::name`] derives it from this counter.
     fn switch_to_next_name(&mut self) {
         self.attempt = self.attempt.wrapping_add(1);
     }

@@ -132,7 +132,7 @@ async fn check_response(
 async fn check_body(mut body: Incoming, pattern: &Pattern) -> io::Result<()> {
     let regex = compile(pattern)?;
     // A pattern with an anchor such as `$` may stop matching when more bytes arrive.
-    let is_first_match_final = !looks_at_end(pattern);
+    let is_first_match_final = !has_end_anchor(pattern);
 
     let mut bytes = Vec::new();
     while bytes.len() < MAX_BYTES
@@ -158,8 +158,9 @@ async fn check_body(mut body: Incoming, pattern: &Pattern) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether further bytes might undo a match.
-fn looks_at_end(pattern: &Pattern) -> bool {
+/// Whether the regex may contain an end anchor or a word boundary. A match of such a regex can be undone by the bytes
+/// that follow it.
+fn has_end_anchor(pattern: &Pattern) -> bool {
     ["$", r"\z", r"\b", r"\B", r"\>"].iter().any(|anchor| pattern.regex.contains(anchor))
 }
 

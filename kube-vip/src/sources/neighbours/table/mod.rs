@@ -157,7 +157,8 @@ impl Table {
     pub(super) fn set_targets(&mut self, addresses: &BTreeSet<IpAddr>) {
         self.entries.retain(|target, _| target.is_router() || addresses.contains(&target.address));
         for address in addresses {
-            self.entries.entry((*address).into()).or_insert(Entry::new(None));
+            let unknown_route = None;
+            self.entries.entry((*address).into()).or_insert(Entry::new(unknown_route));
         }
         self.drop_unused_routers();
     }
@@ -207,7 +208,11 @@ impl Table {
     }
 
     /// The last state of a neighbour whose entry was deleted; retained until the next resolution attempt.
-    pub(super) fn vanished(&self, target: Target, interface: u32) -> Option<Neighbour> {
+    pub(super) fn last_known_if_deleted(
+        &self,
+        target: Target,
+        interface: u32,
+    ) -> Option<Neighbour> {
         let entry =
             self.entries.get(&target).filter(|entry| entry.interface() == Some(interface))?;
         matches!(entry.neighbour, Neighbour::Vanished(_)).then_some(entry.neighbour)
@@ -218,6 +223,8 @@ impl Table {
         self.awaiting_resolution().filter(|target| !self.was_evicted(*target)).collect()
     }
 
+    /// Whether any neighbour's resolution must be retried. Neighbours that the kernel has evicted from its full table
+    /// do not count, because restoring them at once would only evict others.
     pub(super) fn has_unresolved(&self) -> bool {
         self.awaiting_resolution().any(|target| !self.was_evicted(target))
     }
@@ -265,15 +272,18 @@ impl Table {
 
     /// The next hop of each wanted address that has been looked up.
     pub(super) fn hops(&self) -> BTreeMap<IpAddr, Hop> {
-        self.each_hop().collect()
+        self.hops_of_wanted_addresses().collect()
     }
 
-    /// Compares without allocating, which matters among thousands of nodes.
-    pub(super) fn has_hops(&self, hops: &BTreeMap<IpAddr, Hop>) -> bool {
-        self.each_hop().eq(hops.iter().map(|(address, hop)| (*address, hop.clone())))
+    /// Whether the table's next hops equal `hops`. It builds no map, which matters among thousands of nodes.
+    pub(super) fn hops_equal(&self, hops: &BTreeMap<IpAddr, Hop>) -> bool {
+        self.hops_of_wanted_addresses()
+            .eq(hops.iter().map(|(address, hop)| (*address, hop.clone())))
     }
 
-    fn each_hop(&self) -> impl Iterator<Item = (IpAddr, Hop)> {
+    /// Yields each wanted address that has been looked up, with its next hop. Routers are left out: they are in the
+    /// table only to supply their MAC addresses to those next hops.
+    fn hops_of_wanted_addresses(&self) -> impl Iterator<Item = (IpAddr, Hop)> {
         let wanted = self.entries.iter().filter(|(target, _)| !target.is_router());
         wanted.filter_map(|(target, entry)| Some((target.address, self.hop(entry)?)))
     }
@@ -296,7 +306,8 @@ impl Table {
     }
 
     /// Applies a netlink event: updates a neighbour's state, or marks the addresses whose route may have changed as
-    /// dirty, so that they are looked up again. Returns the neighbours whose kernel entries were deleted.
+    /// dirty, so that they are looked up again. Returns `Effect::Vanished` with the neighbours whose kernel entries
+    /// were deleted, if any.
     pub(super) fn apply(&mut self, message: &RouteNetlinkMessage) -> Effect {
         use RouteNetlinkMessage as Message;
         match message {
@@ -397,10 +408,11 @@ impl Entry {
         }
     }
 
+    /// Whether this is an on-link neighbour whose MAC address must be resolved. Only on-link entries have an interface.
     fn is_unresolved(&self) -> bool {
-        let may_resolve =
-            self.neighbour == Neighbour::Incomplete || self.neighbour.needs_resolution();
-        may_resolve && self.interface().is_some()
+        let is_being_resolved = self.neighbour == Neighbour::Incomplete;
+        let must_be_started = self.neighbour.needs_resolution();
+        (is_being_resolved || must_be_started) && self.interface().is_some()
     }
 
     /// The route's gateway, if any.

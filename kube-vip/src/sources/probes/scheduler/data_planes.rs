@@ -9,7 +9,7 @@ use super::Scheduler;
 use super::notices::{Notice, path_result_flags};
 use crate::plan::Pace;
 use crate::sources::probes::peer_state::{LivenessProbe, PeerState};
-use crate::sources::probes::table::DataPlane;
+use crate::sources::probes::table::ProbedPeer;
 use crate::sources::probes::{Returned, message, path_wire, tcp};
 use crate::view::{PathTarget, Target, Targets};
 
@@ -17,13 +17,14 @@ impl Scheduler {
     /// Starts and stops probing peers to match `targets`. A peer is probed at once if it is new, or if its paths or
     /// this host's VIPs have changed. Those probes are staggered, to avoid a burst.
     pub(super) fn set_targets(&mut self, targets: &Targets) {
-        self.sockets.bind(&targets.from, targets.port);
+        let source_addresses = &targets.from;
+        self.sockets.bind(source_addresses, targets.port);
         self.port = targets.port;
         self.forget_former_peers(targets);
 
-        // The peers learn which VIPs this host serves from the payload of the messages that accompany its probes.
-        let have_vips_changed = self.payload.served != targets.served;
-        self.payload.served = targets.served;
+        // `served` is the set of VIPs that this host serves. It is sent to each peer along with the next probe.
+        let have_vips_changed = self.own_payload.served != targets.served;
+        self.own_payload.served = targets.served;
 
         let now = Instant::now();
         let mut peers_made_due = 0;
@@ -32,7 +33,7 @@ impl Scheduler {
             let paths = targets.paths.get(address);
             let is_new_or_changed = self.configure_peer(*address, *target, paths, start_at, now);
 
-            if have_vips_changed && let Some(peer) = self.table.data_plane_mut(*address) {
+            if have_vips_changed && let Some(peer) = self.table.probed_peer_mut(*address) {
                 peer.state.request_probe(start_at);
             }
             if is_new_or_changed || have_vips_changed {
@@ -53,14 +54,14 @@ impl Scheduler {
         start_at: Instant,
         now: Instant,
     ) -> bool {
-        let slot = &mut self.table.get_or_insert(address).data_plane;
+        let slot = &mut self.table.get_or_insert(address).probed;
         let is_new = slot.is_none();
-        let data_plane =
-            slot.get_or_insert_with(|| DataPlane { target, state: PeerState::new(start_at) });
-        data_plane.target = target;
+        let probed =
+            slot.get_or_insert_with(|| ProbedPeer { target, state: PeerState::new(start_at) });
+        probed.target = target;
 
-        let state = &mut data_plane.state;
-        state.enable_tcp_test(start_at, *self.inputs.tests_tcp.borrow());
+        let state = &mut probed.state;
+        state.set_tcp_test_enabled(start_at, *self.inputs.tests_tcp.borrow());
         // The previous agent on this host may have found some paths to the peer blocked.
         if let Some(blocked_paths) = self.inputs.inherited.remove(&address) {
             state.inherit(now, &blocked_paths);
@@ -75,7 +76,7 @@ impl Scheduler {
     fn forget_former_peers(&mut self, targets: &Targets) {
         for (address, peer) in self.table.iter_mut() {
             if !targets.peers.contains_key(address) {
-                peer.data_plane = None;
+                peer.probed = None;
             }
         }
         self.inputs.digests.peers.send_modify(|digests| {
@@ -88,7 +89,7 @@ impl Scheduler {
     pub(super) fn handle_returned_hosts(&mut self, returned: &Returned) {
         let now = Instant::now();
         for (index, (address, silent_at)) in returned.iter().enumerate() {
-            if let Some(peer) = self.table.data_plane_mut(*address) {
+            if let Some(peer) = self.table.probed_peer_mut(*address) {
                 peer.state.handle_return(now + Pace::stagger(index), *silent_at);
             }
         }
@@ -100,8 +101,9 @@ impl Scheduler {
         let now = Instant::now();
         let mut peers_made_due = 0;
         for (address, peer) in self.table.iter_mut() {
-            let Some(DataPlane { state, .. }) = &mut peer.data_plane else { continue };
+            let Some(ProbedPeer { state, .. }) = &mut peer.probed else { continue };
             let start_at = now + Pace::stagger(peers_made_due);
+            // If the interval has at least halved, this also moves the next probe to `start_at`, and returns true.
             let is_made_due = state.set_slowdown(start_at, self.pace.factor(address));
             if is_made_due {
                 peers_made_due += 1;
@@ -112,9 +114,12 @@ impl Scheduler {
     /// Sends the path probes that are due for the peer at `address`. They imitate forwarded packets and replies, to
     /// test whether the network delivers those.
     ///
-    /// Only a peer that answers ordinary probes is tested, and each path probe must quote its configuration digest.
+    /// Only a peer that answers ordinary probes is tested, because each path probe must quote the configuration digest
+    /// from the peer's answers.
     pub(super) fn verify_paths(&mut self, address: IpAddr, now: Instant) {
-        let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else { return };
+        let Some(ProbedPeer { target, state }) = self.table.probed_peer_mut(address) else {
+            return;
+        };
         let Some(digest) = state.digest_if_answering() else { return };
         let Some(source) = state.verifier.source() else { return };
         let from = (source, self.port).into();
@@ -139,7 +144,9 @@ impl Scheduler {
     /// Only a peer that answers probes is tested. Its answers carry its configuration digest, and it ignores a segment
     /// without that digest.
     pub(super) fn test_tcp(&mut self, address: IpAddr, now: Instant) {
-        let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else { return };
+        let Some(ProbedPeer { target, state }) = self.table.probed_peer_mut(address) else {
+            return;
+        };
         let Some(digest) = state.digest_if_answering() else { return };
         let to = (address, target.port).into();
 
@@ -158,12 +165,13 @@ impl Scheduler {
     /// Returns whether a probe was sent and the peer has been answering, so that an answer can be expected.
     pub(super) fn probe_data_plane(&mut self, address: IpAddr, now: Instant) -> bool {
         let notice_kind = self.routine_notice_kind();
-        let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else {
+        let Some(ProbedPeer { target, state }) = self.table.probed_peer_mut(address) else {
             return false;
         };
         let to = (address, target.port).into();
 
-        let tests_mtu = target.size.is_some();
+        let mtu_probe_size = target.size;
+        let tests_mtu = mtu_probe_size.is_some();
         let probes = state.poll_probes(now, tests_mtu);
         // In a small cluster, round the time of the next probe so that all peers' probes share one wakeup. In a large
         // one, that would be a burst.
@@ -184,12 +192,12 @@ impl Scheduler {
                 proof: state.peer_challenge(),
                 flags: path_result_flags(state, now),
             };
-            self.sockets.send_notice(to, &notice.encode(), self.payload);
+            self.sockets.send_notice(to, &notice.encode(), self.own_payload);
         }
 
         // On the wire, a probe is a `Question`.
         for LivenessProbe { nonce, is_full_size } in probes {
-            let size = if is_full_size { target.size } else { None };
+            let size = if is_full_size { mtu_probe_size } else { None };
             self.sockets.send(to, &message(Kind::Question, nonce), size);
         }
         // The peer's configuration digest is available exactly while the peer answers.
@@ -200,7 +208,7 @@ impl Scheduler {
     /// for stateful firewalls, or to a liveness probe. Only the last also counts as a heartbeat.
     pub(super) fn handle_answer(&mut self, from: IpAddr, answer: &Message) {
         let Some(peer) = self.table.get_mut(from) else { return };
-        let Some(DataPlane { state, .. }) = &mut peer.data_plane else { return };
+        let Some(ProbedPeer { state, .. }) = &mut peer.probed else { return };
         let now = Instant::now();
 
         // Each `record_answer` returns whether the nonce is one of its own. First try the path probes. Their answers
@@ -209,7 +217,7 @@ impl Scheduler {
             return;
         }
         // Then try the TCP test for stateful firewalls.
-        if state.tcp.as_mut().is_some_and(|tcp| tcp.record_answer(now, answer.nonce)) {
+        if state.tcp_test.as_mut().is_some_and(|tcp| tcp.record_answer(now, answer.nonce)) {
             return;
         }
         // That leaves the liveness probes.

@@ -11,7 +11,7 @@ use super::Scheduler;
 use super::notices::Notice;
 use crate::sources::probes::payload::Payload;
 use crate::sources::probes::random;
-use crate::sources::probes::table::DataPlane;
+use crate::sources::probes::table::ProbedPeer;
 
 /// An agent that has not replied for this long is taken to be gone.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,11 +24,11 @@ pub(super) struct Departure {
 }
 
 impl Departure {
-    /// Records whether a peer that replies to our `Goodbye` still forwards packets to this host. This host delays its
-    /// shutdown while any peer does.
+    /// Records a peer's reply to our `Goodbye`, and ignores any other notice. This host delays its shutdown for the
+    /// `forwarding_peers`. The reply either removes the peer from those, or renews its entry if it has one.
     ///
-    /// Older versions of kube-vip never set the flag `STILL_FORWARDS`, so any reply from them counts as a no.
-    pub(super) fn handle_notice(&mut self, from: IpAddr, notice: Notice, now: Instant) {
+    /// Older versions of kube-vip never set the flag `STILL_FORWARDS`, so any reply removes them.
+    pub(super) fn record_reply(&mut self, from: IpAddr, notice: Notice, now: Instant) {
         // Our `Goodbye` carries a random challenge, which a reply echoes in `proof`.
         let is_reply_to_goodbye = notice.proof == self.challenge;
         if !is_reply_to_goodbye {
@@ -54,7 +54,7 @@ impl Scheduler {
         departure.forwarding_peers.retain(|_, last_reply| now - *last_reply < REPLY_TIMEOUT);
 
         for &address in departure.forwarding_peers.keys() {
-            if let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) {
+            if let Some(ProbedPeer { target, state }) = self.table.probed_peer_mut(address) {
                 // To rule out spoofing, each side echoes the other's random number. `challenge` is ours, for the peer's
                 // reply, and `proof` echoes the peer's.
                 let notice = Notice {
@@ -79,9 +79,8 @@ impl Scheduler {
         self.send_to_all(Kind::Goodbye);
 
         let mut forwarding_peers = BTreeMap::new();
-        for (address, DataPlane { state, .. }) in self.table.data_planes() {
+        for (address, ProbedPeer { state, .. }) in self.table.probed_peers() {
             // In a large cluster, only the owners of VIPs are waited for, since clients' packets arrive through them.
-            // `pace` knows the cluster's size and those owners, because the probe rates depend on them.
             let is_small_cluster = self.pace.is_small();
             let may_forward = is_small_cluster || self.pace.is_owner(&address);
             if may_forward && state.has_agent() {
@@ -89,7 +88,8 @@ impl Scheduler {
                 forwarding_peers.insert(address, now);
             }
         }
-        // The peers' replies are recognised by their echo of this random number.
+        // The `Goodbye` above has asked for no reply. The caller sends these peers another with this random number,
+        // which their replies echo.
         Departure { challenge: random(), forwarding_peers }
     }
 }

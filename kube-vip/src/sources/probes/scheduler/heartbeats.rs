@@ -66,20 +66,20 @@ impl Scheduler {
         };
 
         let old_rate = std::mem::replace(&mut heartbeat.rate, rate);
-        rate.is_much_faster(old_rate)
+        rate.needs_early_heartbeat(old_rate)
     }
 
     /// Chooses how often `host` gets heartbeats. It is urgent if the election or the forwarding tables depend on it,
     /// and `urgent_hosts` is the number of such hosts.
     fn rate(&self, host: &IpAddr, is_urgent: bool, urgent_hosts: usize) -> Rate {
-        // `pace` knows the size of the cluster and the owners of VIPs. Its factor is 1 in a small cluster, and grows
-        // with the number of peers.
+        // The slowdown is 1 in a small cluster, and grows with the number of peers.
         let slowdown = self.pace.factor(host);
         let interval = if !is_urgent {
-            // A host that is not urgent gets at most half the usual rate, which is one heartbeat per `BEAT`.
+            // `BEAT` is the usual interval. A host that is not urgent gets at least twice that.
             2 * BEAT * slowdown
         } else if self.pace.is_owner(host) {
-            // A successor must notice an owner's death in time, however many other hosts it probes.
+            // This host may have to take over the VIPs of `host`, so it must notice its death in time, however many
+            // other hosts it probes.
             BEAT
         } else {
             // With many urgent hosts the interval grows, to limit the total number of heartbeats per second.
@@ -128,22 +128,22 @@ impl Scheduler {
             return;
         }
 
-        if probes.channels.contains(&Channel::Ping) {
+        let channels_to_use = probes.channels;
+        if channels_to_use.contains(&Channel::Ping) {
             self.channels.ping(address);
         }
-        if probes.channels.contains(&Channel::DataPlane) {
-            // A peer's secondary address has no `data_plane` entry, so its port is not known. Ours is used instead,
+        if channels_to_use.contains(&Channel::DataPlane) {
+            // A peer's secondary address has no `probed` entry, so its port is not known. Ours is used instead,
             // because agents that share a Lease have the same port.
-            let port =
-                peer.data_plane.as_ref().map_or(self.port, |data_plane| data_plane.target.port);
+            let port = peer.probed.as_ref().map_or(self.port, |probed| probed.target.port);
             self.sockets.send((address, port).into(), &self.channels.heartbeat_message(), None);
         }
         if probes.needs_arp_check && self.channels.solicit(address, now) {
             heartbeat.record_arp_request();
         }
 
-        // `poll` has scheduled a retry. Unless quick retries are under way, stretch that to the host's usual interval,
-        // or to the pause for a host that is down.
+        // `poll` has scheduled a retry. Postpone it, unless quick retries are under way. A host that is down waits
+        // longer the more hosts are down, and any other waits for its usual interval.
         let is_down = heartbeat.liveness() == Liveness::Down;
         let pause =
             if is_down { pause_for_down_host(&self.results) } else { heartbeat.rate.interval };
@@ -156,14 +156,15 @@ impl Scheduler {
         }
     }
 
-    /// Brings the next heartbeat of every host forward, to find out soon whether this host is the one that is cut off.
+    /// Brings the next heartbeat of every peer forward, to find out soon whether this host is cut off from all of them.
     ///
-    /// A host that knows that it is cut off drops the packets of unknown connections instead of resetting them, so it
-    /// does no harm when it is reconnected.
+    /// If it is, it stops resetting unknown connections. Those resets would end healthy connections when the network
+    /// returns.
     fn check_all_hosts(&mut self, now: Instant) {
         let mut hosts = Vec::new();
         for (address, peer) in self.table.iter_mut() {
             if let Some(heartbeat) = &peer.heartbeat {
+                // `send_soon` begins with the peers that have the shortest interval.
                 hosts.push((heartbeat.rate.interval, *address));
             }
         }

@@ -33,7 +33,7 @@ pub(super) struct Scheduler {
     table: Table,
     pace: Pace,
     /// What this host serves.
-    payload: Payload,
+    own_payload: Payload,
     /// Set once this host has sent `Goodbye`.
     departure: Option<Departure>,
     channels: Channels,
@@ -55,7 +55,7 @@ impl Scheduler {
             results,
             table: Table::default(),
             pace: Pace::default(),
-            payload: Payload::default(),
+            own_payload: Payload::default(),
             departure: None,
             channels,
             sockets,
@@ -76,10 +76,10 @@ impl Scheduler {
         let mut pace_updates = self.inputs.pace.subscribe();
         let mut wanted_heartbeats = self.inputs.heartbeats.subscribe();
         let mut hosts_back_from_outage = self.inputs.returned.subscribe();
-        let mut own_digest = self.inputs.digests.own.subscribe();
+        let mut endpoint_digest = self.inputs.digests.own.subscribe();
         // Have the loop apply the initial pace and digest.
         pace_updates.mark_changed();
-        own_digest.mark_changed();
+        endpoint_digest.mark_changed();
         self.set_targets(&targets.borrow_and_update().clone());
 
         let mut timer = Timer::new();
@@ -94,8 +94,8 @@ impl Scheduler {
             // Publish the results, and update the peers' due times.
             self.table.commit(&self.results, Instant::now());
 
-            // In a large cluster, a pause between passes collects the probes into batches. It must not delay the retry
-            // of a heartbeat. The replies to pings are then read only by `send_due_probes`, instead of on arrival.
+            // In a large cluster, a pause between passes collects the probes into batches. The pause is capped, so that
+            // it does not delay the retry of a heartbeat.
             let pause = self.pace.pause().min(RETRY);
             let is_batching = !pause.is_zero();
             let next_probe = self.table.next_due().unwrap_or(now + IDLE);
@@ -124,18 +124,19 @@ impl Scheduler {
                 Ok(()) = hosts_back_from_outage.changed() => {
                     self.handle_returned_hosts(&hosts_back_from_outage.borrow_and_update());
                 }
-                Ok(()) = own_digest.changed() => {
-                    self.payload.endpoints = *own_digest.borrow_and_update();
+                Ok(()) = endpoint_digest.changed() => {
+                    self.own_payload.endpoints = *endpoint_digest.borrow_and_update();
                     self.announce_endpoint_digest();
                 }
                 Some((kind, reply)) = notices.recv() => {
                     let must_repeat = self.notify(kind);
                     let _ = reply.send(must_repeat);
                 }
+                // A peer's agent or eBPF programs have sent a UDP message.
                 (from, message, payload) = self.sockets.receive() => {
                     self.handle_message(from, &message, payload);
                 }
-                // A ping socket has a reply.
+                // A heartbeat by ping has been answered. While batching, the next pass reads the answer instead.
                 () = self.channels.readable(), if !is_batching => self.read_pings(Instant::now()),
                 () = timer.sleep_until(next_pass) => {}
             }

@@ -26,6 +26,8 @@ const UNANSWERED_INTERVAL: Duration = rounds(10.0);
 const MAX_QUICK_RETRIES: u32 = 2;
 /// The peer has just answered another probe, so a longer wait only delays the use of earlier releases.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(100);
+/// The wait for an answer once the use of the peer no longer depends on it.
+const USUAL_TIMEOUT: Duration = ROUND;
 /// The wait for the ACK's answer after that to the repeated SYN.
 const REORDERING_WAIT: Duration = Duration::from_millis(5);
 /// The most that the first test delays the use of a peer.
@@ -47,24 +49,26 @@ pub(super) enum Step {
 pub(super) struct Segment {
     step: Step,
     /// A random number, from which the source port, the sequence number and the nonces follow.
-    connection: u64,
+    attempt_id: u64,
 }
 
 impl Segment {
+    /// The number by which the peer's confirmation refers to this segment. Adding the step makes it differ between the
+    /// segments of one attempt.
     fn nonce(self) -> u64 {
-        self.connection.wrapping_add(self.step as u64)
+        self.attempt_id.wrapping_add(self.step as u64)
     }
 }
 
 struct Attempt {
-    connection: u64,
+    attempt_id: u64,
     has_sent_ack: bool,
     answered: Vec<Step>,
 }
 
 impl Attempt {
     fn segments(&self, steps: &[Step]) -> Vec<Segment> {
-        steps.iter().map(|&step| Segment { step, connection: self.connection }).collect()
+        steps.iter().map(|&step| Segment { step, attempt_id: self.attempt_id }).collect()
     }
 }
 
@@ -107,7 +111,8 @@ impl TcpTest {
         self.path.state() == PathState::Blocked
     }
 
-    /// Whether the first result is worth waiting for.
+    /// Whether the use of the peer must still wait for the first result of this test for a stateful firewall. The wait
+    /// ends with that result, or after [`MAX_DELAY`].
     pub(super) fn awaits_first_result(&self) -> bool {
         self.awaits_first_result
     }
@@ -129,13 +134,13 @@ impl TcpTest {
             return Vec::new();
         }
 
-        // No traffic is forwarded to the peer while this test's first result is awaited. So stop waiting after
-        // `MAX_DELAY`, and use a short timeout until then. Later, an answer may take a second (`ROUND`).
+        // No traffic is forwarded to the peer while this test's first result is awaited. So that wait is limited, and
+        // uses a shorter timeout.
         let first_poll = *self.first_poll.get_or_insert(now);
         if now - first_poll >= MAX_DELAY {
             self.awaits_first_result = false;
         }
-        let answer_timeout = if self.awaits_first_result { FIRST_TIMEOUT } else { ROUND };
+        let answer_timeout = if self.awaits_first_result { FIRST_TIMEOUT } else { USUAL_TIMEOUT };
 
         // Stage 1: no attempt is in progress, so one begins with a SYN.
         let Some(attempt) = &mut self.attempt else {
@@ -169,13 +174,12 @@ impl TcpTest {
         attempt.segments(&[Step::Reset])
     }
 
-    /// Begins an attempt of the test for a stateful firewall, and returns the SYN to send.
+    /// Begins an attempt of the test for a stateful firewall, and returns the one or two SYNs to send.
     ///
-    /// After a lost ACK, `requests_syn_ack` is set, and an extra SYN goes first. The peer answers it with a SYN-ACK
-    /// that leaves the peer but never reaches this host, like a backend's reply to a client. A firewall that both hosts
-    /// share then sees a complete handshake, so it passes our ACK.
+    /// After a lost ACK, an extra SYN goes first. It asks the peer to send a SYN-ACK elsewhere, as a backend replies to
+    /// a client. If one firewall is in front of both hosts, it sees that SYN-ACK, and then lets our ACK pass.
     fn begin_attempt(&mut self) -> Vec<Segment> {
-        let attempt = Attempt { connection: random(), has_sent_ack: false, answered: Vec::new() };
+        let attempt = Attempt { attempt_id: random(), has_sent_ack: false, answered: Vec::new() };
         let attempt = self.attempt.insert(attempt);
 
         if self.requests_syn_ack {

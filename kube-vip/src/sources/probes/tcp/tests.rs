@@ -55,9 +55,9 @@ fn a_firewall_that_sees_both_hosts_blocks_nothing() {
     let mut established = None;
     run(&mut test, MINUTE, |segment| {
         if segment.step == Step::SynRequestingSynAck {
-            established = Some(segment.connection);
+            established = Some(segment.attempt_id);
         }
-        segment.step != Step::Ack || established == Some(segment.connection)
+        segment.step != Step::Ack || established == Some(segment.attempt_id)
     });
     assert!(!test.is_blocked());
 }

@@ -33,9 +33,9 @@ pub(in crate::sources::probes) fn frame(
     let question =
         Message { digest, age: port_or_command, ..message(Kind::Question, segment.nonce()) };
 
-    // `connection` is a random number that identifies the attempt. Its upper half chooses the source port, and its
+    // `attempt_id` is a random number that identifies the attempt. Its upper half chooses the source port, and its
     // lower half is the sequence number.
-    let port_offset = (segment.connection >> 32) % SOURCE_PORTS.len() as u64;
+    let port_offset = (segment.attempt_id >> 32) % SOURCE_PORTS.len() as u64;
     let source = SocketAddr::new(from.ip(), SOURCE_PORTS.start + port_offset as u16);
 
     let tcp = frames::tcp_with_data(source, to, header(segment), &question.words().concat());
@@ -43,10 +43,12 @@ pub(in crate::sources::probes) fn frame(
     frames::ethernet(hop.source, hop.destination, to.is_ipv4(), &packet)
 }
 
-/// The TCP header of a test segment. The peer's SYN-ACK starts from the same sequence number as our SYN, so the ACK can
-/// acknowledge it without having seen it.
+/// Builds the TCP header of a test segment.
+///
+/// This host never receives the peer's SYN-ACK, but must acknowledge it. So both hosts use the same initial sequence
+/// number: the lower half of the attempt's random id.
 fn header(segment: Segment) -> TcpHeader {
-    let initial = segment.connection as u32;
+    let initial = segment.attempt_id as u32;
     // The SYN flag takes one sequence number, and the probe message that the SYN carries as data takes the others.
     let after_syn = initial.wrapping_add(1 + MESSAGE_LENGTH as u32);
 

@@ -46,6 +46,7 @@ impl LossLimits {
     const OTHER_LINKS: Self = Self { initial: NEW_LINK_LOSSES, later: MAX_LOSSES };
     const TUNNEL: Self = Self { initial: TUNNEL_LOSSES, later: TUNNEL_LOSSES };
 
+    /// The number of consecutive lost probes that block a path in this `state`.
     fn for_state(self, state: PathState) -> u32 {
         if state == PathState::Unknown { self.initial } else { self.later }
     }
@@ -79,7 +80,8 @@ pub(super) struct PathProbe {
 /// Whether each path has passed a round; `None` if it was not probed.
 #[derive(Default)]
 struct RoundResults {
-    baseline: bool,
+    /// The baseline probe was answered.
+    has_peer_answered: bool,
     direct: Option<bool>,
     other_links: Option<bool>,
     tunnel: Option<bool>,
@@ -87,16 +89,17 @@ struct RoundResults {
 }
 
 impl RoundResults {
-    /// Summarises the probes of a round by path. A path passes if all its probes were answered. The probes from
-    /// Services' VIPs are an exception: one answer among them is enough, so that one unusable address does not block
-    /// the others.
+    /// Summarises the probes of a round by path. A path passes if all its probes were answered. The probes that have a
+    /// Service's VIP as their source address are an exception: one answer among them is enough, so that one unusable
+    /// address does not block the others.
     fn from_probes(round: &[PathProbe]) -> Self {
         let mut results = Self::default();
         let mut has_probed_service = false;
         let mut any_service_answered = false;
         for &PathProbe { traffic, answered, .. } in round {
             match traffic {
-                Traffic::Baseline => results.baseline = answered,
+                // Each round has exactly one baseline probe: an ordinary packet, which shows that the peer answers.
+                Traffic::Baseline => results.has_peer_answered = answered,
                 Traffic::Direct => merge_answer(&mut results.direct, answered),
                 Traffic::OtherLink => merge_answer(&mut results.other_links, answered),
                 Traffic::Tunnel => merge_answer(&mut results.tunnel, answered),
@@ -129,7 +132,7 @@ pub(super) struct Verifier {
     /// The latest probes that had no answer at the end of their round.
     overdue: Vec<PathProbe>,
     /// The last baseline probe was answered. Until then, nothing is sent from a foreign address.
-    has_answered_baseline: bool,
+    is_peer_answering: bool,
     direct: Hysteresis,
     other_links: Hysteresis,
     tunnel: Hysteresis,
@@ -148,7 +151,7 @@ impl Verifier {
             slowdown: 1,
             round: Vec::new(),
             overdue: Vec::new(),
-            has_answered_baseline: false,
+            is_peer_answering: false,
             direct: Hysteresis::default(),
             other_links: Hysteresis::default(),
             tunnel: Hysteresis::default(),
@@ -181,8 +184,9 @@ impl Verifier {
         self.inherited_until = Some(now + REPORT_LIFETIME);
     }
 
+    /// Stops trusting the results that this host's previous agent has saved, once their time is over.
     pub(super) fn expire_inherited(&mut self, now: Instant) {
-        self.inherited_until.take_if(|until| *until <= now);
+        let _expired = self.inherited_until.take_if(|until| *until <= now);
     }
 
     /// Sets which paths to the peer are probed. If that differs from before, schedules a round of probes for `start`
@@ -267,7 +271,7 @@ impl Verifier {
     fn interval(&self) -> Duration {
         let paths = [&self.direct, &self.other_links, &self.tunnel, &self.from_vip];
         let is_blocked = paths.iter().any(|path| path.state() == PathState::Blocked);
-        let slowdown = if self.has_answered_baseline && !is_blocked {
+        let slowdown = if self.is_peer_answering && !is_blocked {
             self.slowdown
         } else {
             self.slowdown.min(MAX_RETRY_SLOWDOWN)
@@ -282,7 +286,7 @@ impl Verifier {
     fn planned_probes(&self) -> Vec<(Traffic, ProbeHop)> {
         let Some(target) = &self.target else { return Vec::new() };
         let mut probes = Vec::new();
-        if self.has_answered_baseline {
+        if self.is_peer_answering {
             if target.on_link {
                 probes.push((Traffic::Direct, target.hop));
             }
@@ -316,11 +320,12 @@ impl Verifier {
     /// Each round has a baseline probe: an ordinary packet, which shows whether the peer answers at all.
     fn evaluate(&mut self, now: Instant, round: &[PathProbe]) -> bool {
         let results = RoundResults::from_probes(round);
-        let had_only_baseline = !self.has_answered_baseline;
-        self.has_answered_baseline = results.baseline;
-        // Until the peer answers the baseline probe, no other is sent. Once it does, the paths are probed at once.
-        if had_only_baseline {
-            return results.baseline;
+        let was_peer_silent = !self.is_peer_answering;
+        self.is_peer_answering = results.has_peer_answered;
+        // If the peer was silent, this round had only the baseline probe. Once that is answered, the paths are probed
+        // at once.
+        if was_peer_silent {
+            return results.has_peer_answered;
         }
 
         let was_direct_blocked = self.direct.state() == PathState::Blocked;
@@ -333,7 +338,7 @@ impl Verifier {
         // Once the direct path is blocked, the tunnel that replaces it must be probed.
         let is_direct_newly_blocked =
             !was_direct_blocked && self.direct.state() == PathState::Blocked;
-        !results.baseline || is_any_path_suspect || is_direct_newly_blocked
+        !results.has_peer_answered || is_any_path_suspect || is_direct_newly_blocked
     }
 
     /// Records a success or a loss for each network path, from the `results` of a round of probes. Returns whether some
@@ -350,7 +355,7 @@ impl Verifier {
                 // The path was not probed, so its state becomes unknown.
                 None => *path = Hysteresis::default(),
                 // If even the baseline probe, an ordinary packet, was lost, the round says nothing about this path.
-                Some(_) if !results.baseline => path.record_inconclusive(),
+                Some(_) if !results.has_peer_answered => path.record_inconclusive(),
                 Some(true) => path.record_success(now),
                 Some(false) => path.record_loss(now, limits.for_state(path.state())),
             }
@@ -436,10 +441,9 @@ impl Verifier {
         }
 
         let direct = self.direct.state();
-        // The baseline is the path probe that is an ordinary packet. A peer that neither answers it nor sends reports
-        // may have been downgraded to an older version. Those refuse tunnels from hosts on their own link, so a tunnel
-        // cannot replace a blocked direct path.
-        let may_be_older_version = !self.has_answered_baseline && report.is_none();
+        // A peer that answers no path probe and sends no report may run an older version. Such a version refuses
+        // tunnels from hosts on its own link, so a tunnel cannot replace a blocked direct path.
+        let may_be_older_version = !self.is_peer_answering && report.is_none();
         let refuses_tunnel = direct == PathState::Blocked && may_be_older_version;
         let tunnel = if refuses_tunnel { PathState::Blocked } else { self.tunnel.state() };
         Paths {
