@@ -25,10 +25,10 @@ pub(super) fn plan(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePath
     let mut alternate_paths = forced_tunnels(view, nodes);
     let link_paths = paths_over_vip_links(view, nodes);
 
-    // Hosts and alternate paths each take an entry of the eBPF map `NODES`, and a slot of a Maglev table can refer to
-    // only so many entries.
-    let free_entries = (Slot::MAX_NODES as usize - 1).saturating_sub(nodes.len());
-    if alternate_paths.len() + link_paths.len() <= MAX_ALTERNATE_PATHS.min(free_entries) {
+    // A load-balancing table names a host or an alternate path by a small index, so their total number is limited.
+    // Index 0 is reserved for "no host".
+    let free_indices = (Slot::MAX_NODES as usize - 1).saturating_sub(nodes.len());
+    if alternate_paths.len() + link_paths.len() <= MAX_ALTERNATE_PATHS.min(free_indices) {
         alternate_paths.extend(link_paths);
     }
     alternate_paths
@@ -129,16 +129,16 @@ fn path_over_interface(
 
     let (hop4, hop6) = match direct_hop {
         // The peer's MAC address serves both IP families.
-        Some(hop) if !are_other_links_blocked(view, peer) => (Some(hop.clone()), Some(hop)),
-        // The link has failed. The path must stay, because open connections refer to it, so it is given the next hops
-        // of the default path.
+        Some(hop) if !loses_probes_on_other_links(view, peer) => (Some(hop.clone()), Some(hop)),
+        // The link has failed: the peer does not answer ARP or NDP there, or probes over it are lost. Open connections
+        // still refer to this path, so it stays, with the next hops of the default path.
         _ => (node.hop4.clone(), node.hop6.clone()),
     };
     Some(AlternatePath { peer: peer.id.clone(), hop4, hop6 })
 }
 
 /// Whether the probes of either IP family show that packets do not reach `peer` over its non-default links.
-fn are_other_links_blocked(view: &View, peer: &Peer) -> bool {
+fn loses_probes_on_other_links(view: &View, peer: &Peer) -> bool {
     [IPV4, IPV6]
         .into_iter()
         .any(|v4| paths::probe_results(&view.probes, peer, v4).other_links == PathState::Blocked)

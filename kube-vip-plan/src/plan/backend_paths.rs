@@ -243,9 +243,9 @@ impl<'a> Topology<'a> {
         if view.config.wireguard.is_some() {
             return wireguard::forwarding_path(view, balancer);
         }
-        // Only the nftables data plane depends on the kernel's IP forwarding, so this state is `None` with eBPF.
-        let ip_forwarding_for_nftables = &view.forwards;
-        if let Some(ip_forwarding) = ip_forwarding_for_nftables
+        // The nftables data plane reaches all remote backends by NAT. `view.forwards` is `Some` only with that data
+        // plane, and says whether the kernel's IP forwarding works.
+        if let Some(ip_forwarding) = &view.forwards
             && method != Forwarding::Local
         {
             return nat::nftables_path(view, ip_forwarding, backend.address);

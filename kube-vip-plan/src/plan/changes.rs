@@ -71,13 +71,13 @@ impl<'a> Changes<'a> {
 
 /// The VIPs whose election result or configuration differs between the views; `None` if there are too many.
 fn changed_vips(old: &View, new: &View) -> Option<BTreeSet<IpAddr>> {
-    // `standings` has this host's role in each VIP's election.
-    let with_new_role = old.standings.changes(&new.standings).map(|change| change.key);
+    let old_roles = &old.standings;
+    let new_roles = &new.standings;
+    let with_new_role = old_roles.changes(new_roles).map(|change| change.key);
     let reconfigured = old.config.vips.differences(&new.config.vips);
     let mut vips = collect_bounded(with_new_role.chain(reconfigured).copied())?;
 
-    // A VIP can also be announced on further interfaces, or by aggregate routes. Changes to those settings do not count
-    // towards the limit.
+    // Also add the VIPs whose extra interfaces or aggregate routes have changed, however many they are.
     let old_extra_announcements = old.config.features.reaches();
     let new_extra_announcements = new.config.features.reaches();
     vips.extend(
@@ -215,7 +215,9 @@ fn has_same_global_inputs(old: &View, new: &View) -> bool {
         && has_same_kernel_fence
         && has_same_ip_forwarding
         && old.inherited_addresses() == new.inherited_addresses()
+        // Whether there are too many VIPs to assign them all to interfaces.
         && ownership::omits_addresses(old) == ownership::omits_addresses(new)
+        // The health of this node's API server.
         && routes::is_server_up(old) == routes::is_server_up(new)
         && has_same_global_settings(&old.config, &new.config)
         && agent_liveness(old).eq(agent_liveness(new))
@@ -240,11 +242,12 @@ fn agent_liveness(view: &View) -> impl Iterator<Item = (&String, bool)> {
 
 /// Whether the interfaces are unchanged, ignoring their addresses.
 fn has_same_links(old: &View, new: &View) -> bool {
-    fn state<'a>((name, link): (&'a String, &Link)) -> impl PartialEq + use<'a> {
+    /// The properties of an interface whose change requires a full plan.
+    fn compared_properties<'a>((name, link): (&'a String, &Link)) -> impl PartialEq + use<'a> {
         (name, link.index, link.mac, link.up, link.carrier, link.group)
     }
 
-    old.links.iter().map(state).eq(new.links.iter().map(state))
+    old.links.iter().map(compared_properties).eq(new.links.iter().map(compared_properties))
 }
 
 /// Collects the items; `None` if they exceed the limit for incremental planning.

@@ -34,14 +34,16 @@ pub fn check_results(
     let mut results = BTreeMap::new();
     for check in l4_checks(config) {
         let result = match health.get(&check) {
-            // A backend that is up is not `sure` until enough probes have completed.
+            // `sure` means that enough probes have completed. `is_pending` means that not even the first one has.
             Some(Health { sure: true, up: true, .. }) => CheckResult::Up,
             Some(health) if !health.up && !health.is_pending() => CheckResult::Down,
             Some(_) | None => CheckResult::Unsure,
         };
 
-        // Checks that differ only in timers or CA share a key, which gets the worst of their results.
-        let worst = results.entry(check.question()).or_insert(result);
+        // Checks that differ only in timers or CA share a key, which gets the worst of their results. The order is `Up`
+        // < `Unsure` < `Down`.
+        let key = check.question();
+        let worst = results.entry(key).or_insert(result);
         *worst = result.max(*worst);
     }
     results
@@ -75,11 +77,15 @@ pub(super) fn l4_check(
     balancer: &LoadBalancer,
     backend: &Backend,
 ) -> Option<Check> {
-    let backend = SocketAddr::new(backend.address, backend.port);
-    config.check_of(balancer, &backend).cloned().map(|how| Check { backend, how })
+    let address = SocketAddr::new(backend.address, backend.port);
+    config
+        .check_of(balancer, &address)
+        .cloned()
+        .map(|settings| Check { backend: address, how: settings })
 }
 
-/// Whether a port is not balanced for now: see [`AllDown::Local`].
+/// Whether a load balancer's port goes to this host's own network stack for now, instead of being balanced. That is so
+/// if it is configured with [`AllDown::Local`], and no backend accepts connections.
 pub fn is_port_left_to_host(balancer: &LoadBalancer, view: &View) -> bool {
     falls_back_to_host(balancer, |check| view.is_unreachable(check))
 }
@@ -112,9 +118,11 @@ pub fn checked_by_connecting(config: &Config, balancer: &LoadBalancer) -> Vec<So
     let mut addresses = Vec::new();
     for backend in balancer.backends.iter() {
         let Some(check) = l4_check(config, balancer, backend) else { continue };
-        let how = &check.how;
-        let is_plain_tcp = how.probe == Probe::Tcp && how.test().is_none() && how.trust().is_none();
-        let keeps_connection_open = how.held;
+        let settings = &check.how;
+        let has_custom_test = settings.test().is_some();
+        let uses_tls = settings.trust().is_some();
+        let is_plain_tcp = settings.probe == Probe::Tcp && !has_custom_test && !uses_tls;
+        let keeps_connection_open = settings.held;
         let probes_traffic_port = check.address() == check.backend;
         let is_backup = options.backup_rank(&check.backend).is_some();
 

@@ -37,6 +37,7 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
     };
 
     let proxies = proxies::plan(view, &ownership.vips);
+    // The data plane gives the assigned addresses a finite lifetime only if they are few.
     let address_count = ownership.addresses.len();
     let dataplane = plan_dataplane(view, ownership.vips, address_count, last, changes.as_ref());
 
@@ -69,8 +70,8 @@ fn plan_dataplane(
     last: Option<PreviousPlan<'_>>,
     changes: Option<&Changes<'_>>,
 ) -> DataPlane {
-    // Peers that have stopped answering keep their last known next hops, for their open connections. Only the entries
-    // of hosts are planned from this view. Everything else uses the current one.
+    // Peers that have stopped answering keep their last known next hops, for their open connections. That applies only
+    // to the paths to hosts. Everything else is planned from the current `view`.
     let view_with_last_known_hops = silent_hosts::with_last_known_next_hops(view);
     let nodes = nodes::plan(&view_with_last_known_hops);
     let alternate_paths = alternate_paths::plan(&view_with_last_known_hops, &nodes);
@@ -87,8 +88,9 @@ fn plan_dataplane(
         service_proxy_ports: frontends::service_proxy_ports(view, &vips, last),
         hop_sources: nat::plan_source_addresses(view),
         mss: mss::plan(view, &nodes, &alternate_paths),
-        // These peers have no eBPF programs, so they must not be offered segments of unknown connections.
-        stopped: frontends::paths_to_stopped_peers(view, &alternate_paths),
+        // A host passes a TCP segment of an unknown connection on to peers that may know it. These peers are skipped,
+        // because they have lost their eBPF programs, and would reset the connection.
+        stopped: frontends::paths_to_peers_without_programs(view, &alternate_paths),
         vips,
         frontends,
         hops: nat_hops,
@@ -113,15 +115,17 @@ fn dataplane_settings(view: &View, address_count: usize) -> DataPlane {
         nat_ports: config.nat_ports.unwrap_or_default(),
         logging: config.log_data_plane,
         udp_idle: config.udp_idle,
+        // The eBPF programs stop handling traffic after this long without an agent.
         abandoned_after: config.abandoned_after,
         addresses_expire: addresses_expire(config, address_count),
-        routes_expire: routes_expire(view),
+        routes_expire: may_stop_balancing_without_agent(view),
         // This host may be partitioned from its peers.
         cut_off: view.cut_off,
         drain_timeout: config.drain_timeout,
         probe_port: if has_peers { config.local_peer.port } else { 0 },
-        // The flow hash's seed serves as the digest. Peers compare it to see whether they compute the same tables.
+        // Hosts compute the same tables only if they have the same hash seed. They compare this value to check that.
         digest: seed::from_view(view),
+        // Whether the connection table is copied to the peers.
         replicates: replicates_flows(config, has_service_ports),
         ..DataPlane::default()
     }
@@ -142,13 +146,17 @@ fn plan_local_clients(view: &View, frontends: &Frontends, vips: &Vips) -> Client
     }
 }
 
-fn addresses_expire(config: &Config, count: usize) -> bool {
+/// Whether the VIPs are assigned with a finite lifetime, so that the kernel removes them if the agent dies. That
+/// matters only if another host can take them over. The agent must refresh each one, so they must also be few.
+fn addresses_expire(config: &Config, address_count: usize) -> bool {
     // During a graceful restart, routers keep sending traffic, so addresses must not expire.
-    config.election.fails_over() && count <= MAX_EXPIRING_ADDRESSES && !config.awaits_restart()
+    config.election.fails_over()
+        && address_count <= MAX_EXPIRING_ADDRESSES
+        && !config.awaits_restart()
 }
 
 /// Whether the eBPF programs may stop balancing routed VIPs some time after the agent was killed.
-fn routes_expire(view: &View) -> bool {
+fn may_stop_balancing_without_agent(view: &View) -> bool {
     let Some(routing) = &view.config.routing else { return false };
 
     // BGP routes end with the agent's sessions. Routes in a kernel table outlive the agent and keep attracting traffic,
@@ -178,10 +186,11 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
         return false;
     }
 
-    // Keep the index of the backends' subnets up to date. `view` still has each port's old load balancer.
+    // `view` still has each port's old load balancer.
     for (port, new) in changed {
         let old = view.ports.get(port);
-        desired.networks.replace_balancer(old, Some(new));
+        let backend_counts_by_subnet = &mut desired.networks;
+        backend_counts_by_subnet.replace_balancer(old, Some(new));
     }
     true
 }
@@ -231,11 +240,12 @@ fn replicates_flows(config: &Config, has_service_ports: bool) -> bool {
     let has_load_balancers = !config.load_balancers.is_empty();
     match &config.election {
         Election::Quorum(_) => !config.single_node,
-        // The peers are known only if there is load balancing.
+        // Without load balancing, there are no connections to copy, and the peers are not even known.
         Election::Lease { .. } => has_service_ports || has_load_balancers,
         // With VRRP, configuring a shared secret turns replication on. In Kubernetes, where the peers are `discovered`
         // from the Nodes, having a load balancer is enough.
         Election::Vrrp(vrrp) => vrrp.secret.is_some() || (vrrp.discovered && has_load_balancers),
+        // The configuration file names a fixed owner, so there is no failover.
         Election::File => false,
     }
 }

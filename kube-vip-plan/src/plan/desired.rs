@@ -296,7 +296,8 @@ impl AlternatePath {
         format!(" tunnel to {peer}")
     }
 
-    /// The name of the path to a peer over an interface.
+    /// Builds the name of the path that reaches `peer` over `interface`. The leading space avoids collisions with peer
+    /// ids.
     pub fn over(interface: &str, peer: &str) -> String {
         format!(" over {interface} to {peer}")
     }
@@ -409,9 +410,9 @@ impl Frontend {
     /// Whether the frontend must wait for a backend to become reachable again: at least one has no forwarding path, and
     /// none is usable. Resetting the clients' connections would then not help them.
     pub fn awaits_backend(&self) -> bool {
-        let backends = self.served_by();
-        let is_out_of_reach = |backend: &Backend| matches!(backend.way, ForwardingPath::None(_));
-        backends.values().any(is_out_of_reach) && !backends.values().any(Backend::is_usable)
+        let all_backends = self.served_by();
+        let lacks_path = |backend: &Backend| matches!(backend.way, ForwardingPath::None(_));
+        all_backends.values().any(lacks_path) && !all_backends.values().any(Backend::is_usable)
     }
 
     /// Replaces all backends, including the Pods that are stored in compact form.
@@ -420,7 +421,8 @@ impl Frontend {
         self.pods = None;
     }
 
-    /// Whether any backend needs its own NAT next hop. Those in `pods` use their node's.
+    /// Whether any backend needs a NAT next hop of its own. The Pods in `self.pods` never do, because they share the
+    /// next hop to their node.
     pub(super) fn has_nat_backend(&self) -> bool {
         self.backends.values().any(|backend| matches!(backend.way, ForwardingPath::Nat(_)))
     }
@@ -455,12 +457,12 @@ impl Backend {
     /// voted on it, or this host owns the VIP and is thus the only one that reaches the backend, by NAT.
     pub(super) fn is_down(&self, owns_vip: bool) -> bool {
         let fails_locally = self.health.as_ref().is_some_and(|health| !health.up);
-        // The result is not `sure` until enough probes have completed.
-        let is_new = self.health.as_ref().is_some_and(|health| !health.sure);
+        let has_too_few_results = self.health.as_ref().is_some_and(|health| !health.sure);
         let is_own_nat = owns_vip && matches!(self.way, ForwardingPath::Nat(_));
 
-        let Some(is_up_for_cluster) = self.agreed else { return fails_locally };
-        !is_up_for_cluster || (fails_locally && (is_new || is_own_nat))
+        let cluster_verdict = self.agreed;
+        let Some(is_up_for_cluster) = cluster_verdict else { return fails_locally };
+        !is_up_for_cluster || (fails_locally && (has_too_few_results || is_own_nat))
     }
 
     /// The effective weight for new connections: 0 if excluded.

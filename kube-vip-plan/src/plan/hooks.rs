@@ -31,12 +31,12 @@ const MAX_NESTING: usize = 8;
 struct Obstacle {
     reason: String,
     /// An attached native program may stay, since only attaching and detaching are risky.
-    keeps_native: bool,
+    allows_attached_program: bool,
 }
 
 impl From<String> for Obstacle {
     fn from(reason: String) -> Self {
-        Self { reason, keeps_native: false }
+        Self { reason, allows_attached_program: false }
     }
 }
 
@@ -50,9 +50,9 @@ pub fn choose_hooks<'a>(
     let uplinks: Vec<_> = names.into_iter().filter_map(|name| links.get_key_value(name)).collect();
 
     let obstacles = find_obstacles(mode, &uplinks, links);
-    // Some obstacles only forbid attaching or detaching XDP. If all are of that kind, a native program that an earlier
-    // agent has attached may stay, although the plan says TC.
-    let may_keep_native = obstacles.values().all(|obstacle| obstacle.keeps_native);
+    // Some obstacles only forbid attaching or detaching XDP, such as a driver that may reset the link then. If all are
+    // of that kind, a native program that an earlier agent has attached may stay, although the plan says TC.
+    let may_keep_native = obstacles.values().all(|obstacle| obstacle.allows_attached_program);
 
     let mut planned = BTreeMap::new();
     for &(name, link) in &uplinks {
@@ -60,6 +60,7 @@ pub fn choose_hooks<'a>(
         let must_use_tc = tc_reason.is_some();
 
         let uplink = Uplink {
+            // Another uplink, such as a VLAN, is stacked on this one.
             has_upper_uplink: upper_uplink(link, &uplinks, links).is_some(),
             index: link.index,
             mac: link.mac,
@@ -191,7 +192,7 @@ fn driver_obstacle(driver: &str) -> Option<Obstacle> {
     let reason =
         format!("{driver} may reset the link when XDP attaches; set xdpMode: native to try it");
     // The risk lies only in attaching or detaching. So a native program that an earlier agent has attached may stay.
-    Some(Obstacle { reason, keeps_native: true })
+    Some(Obstacle { reason, allows_attached_program: true })
 }
 
 fn bond_ports<'a>(link: &'a Link, links: &'a Links) -> impl Iterator<Item = &'a Link> {

@@ -10,8 +10,8 @@ use crate::view::View;
 /// Computes, for each Service, the address to publish in this Node's labels: one that the node owns or announces, IPv4
 /// if possible. The value is `None` if the node serves none of the Service's addresses.
 pub fn service_labels(view: &View, desired: &Desired) -> Managed {
-    // Services that are left to another load balancer are skipped, because Go kube-vip labels Nodes for its Services in
-    // the same way.
+    // Skip the Services that are left to another load balancer (`is_left`). That may be Go kube-vip, which uses the
+    // same Node labels, and those must not be touched.
     let services = view.config.services.values().filter(|service| !service.is_left());
     let labels = services.map(|service| {
         let candidates = service.vips.iter().filter_map(|vip| served_address(view, desired, vip));

@@ -22,7 +22,8 @@ pub(super) fn uses_host_address_as_source(balancer: &LoadBalancer) -> bool {
     balancer.nat_source == NatSource::Node || !balancer.bind_to_vip
 }
 
-/// Whether the client IP must be preserved, which rules out NAT.
+/// Whether the backends must see the client's IP address, as for a Service with `externalTrafficPolicy: Local`. NAT
+/// would replace it, so such a load balancer has `Nobody` as its NAT source.
 pub(super) fn preserves_client_ip(balancer: &LoadBalancer) -> bool {
     balancer.nat_source == NatSource::Nobody
 }
@@ -82,8 +83,8 @@ fn lacks_source_address(view: &View, backend: IpAddr) -> bool {
     next_hop(view, backend).is_ok_and(|hop| source_for_hop(view, &hop, backend).is_none())
 }
 
-/// Finds the addresses that NAT uses as its source where this host's primary address does not suit a backend. They are
-/// keyed by the name of the next hop towards that backend.
+/// Finds the source addresses for NAT towards backends, by the name of the next hop. A next hop has an entry only if
+/// `source_for_hop` chooses another address for it than this host's primary one.
 ///
 /// One more entry, [`ANY_HOP`], has all the addresses at which replies may arrive, whichever next hops are resolved.
 pub(super) fn plan_source_addresses(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
@@ -99,8 +100,9 @@ pub(super) fn plan_source_addresses(view: &View) -> BTreeMap<String, BTreeSet<Ip
             sources.entry(hop_name(&hop)).or_default().insert(source);
         }
 
-        // After an outage, replies can arrive before the next hop is resolved again. Unless their address is listed,
-        // they would reach the kernel, which would reset their connections.
+        // After an outage, replies can arrive before the next hop is resolved again. Listing each possible source under
+        // `ANY_HOP` lets the data plane recognise them. Otherwise the kernel would get them, and reset their
+        // connections.
         for link in view.uplinks() {
             if let Some(source) = source_on_link(view, link, address) {
                 sources.entry(ANY_HOP.to_owned()).or_default().insert(source);
@@ -114,8 +116,10 @@ fn source_for_hop(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr>
     source_on_link(view, view.link_by_index(hop.interface)?, backend)
 }
 
-/// Chooses the address on `link` that NAT uses as the source towards `backend`. Returns `None` if the default applies,
-/// which is this host's primary address from `localPeer`. It always does where VIPs are announced by routes.
+/// Chooses the address on `link` that NAT uses as the source towards `backend`.
+///
+/// `None` means that NAT uses this host's primary address, from `localPeer`. A host that announces its VIPs by routes
+/// uses no other.
 fn source_on_link(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
     let config = &view.config;
     if config.routing.is_some() {
@@ -148,14 +152,14 @@ pub(super) fn path_to_pods(view: &View, peer: &Peer, v4: bool) -> Option<Forward
     hop_to_pods(view, peer, v4).ok().map(|hop| ForwardingPath::Nat(hop_name(&hop)))
 }
 
-/// Plans how the nftables data plane reaches the backend at `address`, which it does by masquerading. `forwards` has,
-/// for each IP family, the reason why the kernel does not forward packets, if any.
+/// Plans how the nftables data plane reaches the backend at `address`, which it does by masquerading.
+/// `forwarding_errors` has, for each IP family, the reason why the kernel does not forward packets, if any.
 pub(super) fn nftables_path(
     view: &View,
-    forwards: &IpForwarding,
+    forwarding_errors: &IpForwarding,
     address: IpAddr,
 ) -> ForwardingPath {
-    let obstacle = if address.is_ipv4() { &forwards.v4 } else { &forwards.v6 };
+    let obstacle = if address.is_ipv4() { &forwarding_errors.v4 } else { &forwarding_errors.v6 };
     if let Some(reason) = obstacle {
         return ForwardingPath::None(reason.clone());
     }
@@ -190,6 +194,7 @@ pub fn forwarded(config: &Config) -> [bool; 2] {
 /// node, and any other backend by the route to its own address.
 fn hop_to_backend(view: &View, address: IpAddr, node: Option<&str>) -> Result<NextHop, String> {
     let peer = node.and_then(|node| view.config.remote_peer(node));
+    // A backend with its node's own address, such as a `hostNetwork` Pod, is reached like any other host.
     let node_of_pod = peer.filter(|peer| !peer.addresses.contains(&address));
     match node_of_pod {
         Some(peer) => hop_to_pods(view, peer, address.is_ipv4()),
@@ -217,7 +222,8 @@ fn hop_to_pods(view: &View, peer: &Peer, v4: bool) -> Result<NextHop, String> {
 fn next_hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
     match view.hops.get(&address) {
         Some(Hop::Neighbour { mac, interface } | Hop::Routed { mac: Some(mac), interface, .. }) => {
-            // `full` is the MTU before probing lowers it. NAT paths are not probed, so the two are equal.
+            // `through` is the kind of hop, and `full` the MTU before probing lowers it. NAT paths are not probed, so
+            // the two MTUs are equal.
             let mtu = interface_mtu(view, *interface);
             Ok(NextHop { mac: *mac, interface: *interface, through: HopKind::Nat, mtu, full: mtu })
         }
@@ -269,9 +275,9 @@ pub(super) fn plan_hops(
 fn add_hops_to_unusable_peers(topology: &Topology<'_>, hops: &mut Vec<NextHop>) {
     let view = topology.view;
     for peer in nodes::watched_peers(view) {
-        // One thing that makes a peer unusable is a hash seed other than ours, since it would choose other backends.
         for is_ipv4 in [IPV4, IPV6] {
-            let needs_nat = unusable_reason(view, topology.seed, peer, is_ipv4).is_some()
+            let own_hash_seed = topology.seed;
+            let needs_nat = unusable_reason(view, own_hash_seed, peer, is_ipv4).is_some()
                 || topology.blocked_peers.contains(&peer.id, is_ipv4);
             if needs_nat && let Ok(hop) = hop_to_pods(view, peer, is_ipv4) {
                 hops.push(hop);

@@ -51,9 +51,10 @@ impl BackendNetworks {
         }
     }
 
-    /// Whether an address may be a backend's.
-    pub(super) fn may_contain_backend(&self, address: IpAddr) -> bool {
-        self.0.contains_key(&subnet_of(address))
+    /// Whether `address` may be a backend's. Only the number of backends per subnet is known, so this is true if any
+    /// backend is in the same /16 or /64.
+    pub(super) fn may_be_backend_address(&self, address: IpAddr) -> bool {
+        self.0.contains_key(&bucket_of(address))
     }
 }
 
@@ -61,11 +62,12 @@ impl BackendNetworks {
 /// counted together, which is efficient because they are sorted.
 fn subnet_counts(balancer: &LoadBalancer) -> impl Iterator<Item = (IpNet, usize)> {
     let runs =
-        balancer.backends.chunk_by(|one, next| subnet_of(one.address) == subnet_of(next.address));
-    runs.map(|run| (subnet_of(run[0].address), run.len()))
+        balancer.backends.chunk_by(|one, next| bucket_of(one.address) == bucket_of(next.address));
+    runs.map(|run| (bucket_of(run[0].address), run.len()))
 }
 
-fn subnet_of(address: IpAddr) -> IpNet {
+/// The /16 or /64 under which `address` is counted. That is only a coarse key for the index, not the real subnet.
+fn bucket_of(address: IpAddr) -> IpNet {
     let prefix_len = if address.is_ipv4() { 16 } else { 64 };
     IpNet::new_assert(address, prefix_len).trunc()
 }

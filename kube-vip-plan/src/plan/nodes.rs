@@ -45,7 +45,7 @@ fn local_node(view: &View) -> Node {
         hop6: uplink,
         addresses: local_addresses(view),
         pods: view.config.local_peer.pods.clone(),
-        // This host needs no tunnel to reach itself.
+        // `linked` means that a node reaches this host without a tunnel, which is trivially so here.
         linked: true,
     }
 }
@@ -76,14 +76,15 @@ fn next_hop(view: &View, peer: &Peer, on_link_hop: Option<&NextHop>, v4: bool) -
     }
 }
 
-/// The addresses at which this host's eBPF programs answer its peers' heartbeats: the configured ones, followed by
-/// those on further uplinks that share a subnet with a peer.
+/// The addresses at which this host's eBPF programs answer its peers' heartbeats. The configured ones come first. They
+/// are followed by any other address of an uplink whose subnet contains a peer.
 fn local_addresses(view: &View) -> Vec<IpAddr> {
     let config = &view.config;
     let mut addresses = config.local_peer.addresses.clone();
-    // `link_addresses` has the peers' addresses on further links. With nftables, no eBPF programs could answer there.
-    let peers_have_further_links = !config.link_addresses.is_empty();
-    if !peers_have_further_links || view.uses_nftables() {
+    // The other addresses matter only if some peer has published an additional address, and if there are eBPF programs
+    // to answer.
+    let extra_addresses_by_peer = &config.link_addresses;
+    if extra_addresses_by_peer.is_empty() || view.uses_nftables() {
         return addresses;
     }
 
@@ -93,9 +94,9 @@ fn local_addresses(view: &View) -> Vec<IpAddr> {
             continue;
         }
 
-        // A further address counts only in an IP family in which this host has a configured address too.
+        // An additional address counts only in an IP family in which this host has a configured address too.
         let is_configured_family = primary_address(&config.local_peer, address.is_ipv4()).is_some();
-        let mut peer_addresses = config.link_addresses.values().flatten();
+        let mut peer_addresses = extra_addresses_by_peer.values().flatten();
         if is_configured_family && peer_addresses.any(|peer| address_with_prefix.contains(peer)) {
             addresses.push(address);
         }
@@ -103,16 +104,16 @@ fn local_addresses(view: &View) -> Vec<IpAddr> {
     addresses
 }
 
-/// Whether the hop's link has one of this host's configured addresses. If not, the peer may reach this host through a
-/// router and a tunnel.
+/// Whether the link of `hop`, which leads to a peer, has one of this host's configured addresses. The peer sends to
+/// those addresses. If they are on another link, its packets may come through a router and a tunnel.
 fn has_own_address_on_link(view: &View, hop: &NextHop) -> bool {
     let mut links = view.links.values().filter(|link| link.index == hop.interface);
     let own = &view.config.local_peer.addresses;
     links.any(|link| link.addresses.iter().any(|net| own.contains(&net.addr())))
 }
 
-/// Maps the MAC addresses from which this host and its peers may send to their host ids. A host can have several,
-/// because it may send from another interface than it receives on.
+/// Returns the host id for each source MAC address of this host and its peers. A host can have several, because it may
+/// send from another interface than it receives on.
 pub(super) fn hosts_by_mac(view: &View) -> BTreeMap<Mac, String> {
     let config = &view.config;
     let mut senders = Vec::new();
@@ -302,8 +303,9 @@ pub fn run_on_peers(config: &Config, backends: &[Backend]) -> bool {
     all_backends_on(config, backends, |peer| config.may_have_agent(&peer.id))
 }
 
-/// Whether every backend runs on this host, or on a peer whose next hop is already being resolved. That is so for a
-/// peer that may have an agent, and for one that already has other backends.
+/// Whether the agent already tracks the next hop of every backend, so that no new lookup is needed. That is so for a
+/// backend on this host, on a peer that may have an agent (whose next hop is always tracked), or on a peer that already
+/// has other backends.
 #[doc(hidden)]
 pub fn have_next_hops(view: &View, backends: &[Backend]) -> bool {
     all_backends_on(&view.config, backends, |peer| is_next_hop_tracked(view, peer))
@@ -318,12 +320,14 @@ fn all_backends_on(config: &Config, backends: &[Backend], accepts: impl Fn(&Peer
     })
 }
 
-/// The other hosts that may have an agent, or have had backends.
+/// The other hosts whose next hops this host tracks: those that may have an agent, or have had backends.
 #[doc(hidden)]
 pub fn watched_peers(view: &View) -> impl Iterator<Item = &Peer> {
     view.config.remote_peers.iter().filter(|peer| is_next_hop_tracked(view, peer))
 }
 
+/// Whether this host keeps resolving the next hop to `peer`. It does so for every peer that may have an agent, even if
+/// `view.hops` has no result for it yet.
 fn is_next_hop_tracked(view: &View, peer: &Peer) -> bool {
     peer.addresses.iter().any(|address| view.hops.contains_key(address))
         || view.config.may_have_agent(&peer.id)

@@ -40,9 +40,10 @@ impl OpenFlows {
             silent: view.silent_hosts().keys().cloned().collect(),
             // By port, the hosts that can no longer serve its open flows.
             lost: paths_to_lost_hosts(view, dataplane),
+            // The hosts whose eBPF programs run without an agent.
             unattended: paths_to_peers_without_agent(view, dataplane),
-            // The peers that applied endpoint changes which this host has missed, and may have connections to those
-            // Pods.
+            // The peers that are ahead of this host: they have applied endpoint changes that it has missed. They may
+            // thus have connections to Pods that it does not know.
             ahead: peers_with_unknown_connections(view),
             // The same, by port, for the TCP ports that this host leaves to the service proxy.
             ahead_at_delegated_ports: peers_with_connections_on_proxy_ports(view, dataplane),
@@ -63,10 +64,11 @@ fn paths_to_peers_without_agent(view: &View, dataplane: &DataPlane) -> BTreeSet<
     paths
 }
 
-/// Returns the peers that may have connections to Pods which this host does not know, by id. They are "ahead": they
-/// have applied endpoint changes that this host has missed, as during a partition.
+/// Returns the ids of the peers that may have connections to Pods which this host does not know. They are "ahead": they
+/// have applied endpoint changes that this host has missed, as during a partition. Each comes with its [`Lead`], which
+/// says how much this host knows of those connections.
 ///
-/// A peer counts only while it answers probes and has an agent.
+/// A peer counts while it answers probes and has an agent, or if its lead is `Unknown`.
 fn peers_with_unknown_connections(view: &View) -> BTreeMap<String, Lead> {
     let mut peers = BTreeMap::new();
     for peer in view.config.probed_peers() {
@@ -84,8 +86,8 @@ fn peers_with_unknown_connections(view: &View) -> BTreeMap<String, Lead> {
 
 /// Finds the peers that may have connections on a TCP port, although this host leaves that port to the service proxy.
 ///
-/// Those are peers whose agent stopped while this host was cut off. This host learns late of the port's changes, so it
-/// assumes that the peer has missed them. In fact the peer may have applied them, and other hosts may have sent it
+/// This happens if a peer's agent stopped while this host was cut off. This host cannot tell which changes of the port
+/// the peer has applied, so it avoids the peer. But the peer may be up to date, and other hosts may have sent it
 /// connections.
 fn peers_with_connections_on_proxy_ports(
     view: &View,
@@ -118,15 +120,16 @@ fn peers_with_connections_on_proxy_ports(
 /// For each port, the hosts that can no longer serve its open flows, because their API server or the flows' Pods are
 /// gone.
 ///
-/// The data plane refers to a host by the name of a path to it, such as the default path or a tunnel. So the result
-/// lists all those names for each host.
+/// Each host is listed under the names of all paths to it, such as its default path and a tunnel, because the data
+/// plane knows only those names.
 fn paths_to_lost_hosts(
     view: &View,
     dataplane: &DataPlane,
 ) -> BTreeMap<TransportAddr, BTreeSet<String>> {
     let mut lost = BTreeMap::<_, BTreeSet<_>>::new();
 
-    // A host that has stopped answering keeps its connections for a while, but not those to a lost API server.
+    // A host that has stopped answering normally keeps its connections for a while. If its API server is gone, those on
+    // the control plane's ports are given up early. A host that no longer keeps any needs no entry.
     for (id, host) in view.silent_hosts() {
         if host.has_lost_api_server && host.keeps_connections() {
             for port in control_plane_ports(view) {
@@ -200,7 +203,8 @@ fn proxy_drops(view: &View, port: &TransportAddr, frontend: &Frontend) -> bool {
 /// The names of all forwarding paths to a host: its id, which names the default path, and those of its alternate paths.
 fn path_names(dataplane: &DataPlane, host: &str) -> Vec<String> {
     let mut paths = vec![host.to_owned()];
-    for (name, path) in &dataplane.detours {
+    let alternate_paths = &dataplane.detours;
+    for (name, path) in alternate_paths {
         if path.peer == host {
             paths.push(name.clone());
         }

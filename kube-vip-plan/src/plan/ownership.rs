@@ -101,6 +101,7 @@ fn interface_assignments(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<HeldAddr
 /// assigned to further interfaces.
 fn main_assignment(view: &View, planned_vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
     let planned = planned_vips.get(vip)?;
+    // Only the winner of the VIP's election has a grant.
     let is_owner = planned.grant.is_some();
     // `held` says that the address is on an interface already. A former owner may keep it there for now.
     let may_have_address = is_owner || planned.held;
@@ -109,6 +110,7 @@ fn main_assignment(view: &View, planned_vips: &Vips, vip: &IpAddr) -> Option<Hel
         let vip_config = view.config.vips.get(vip)?;
         routes::device_to_assign(view, vip, vip_config, is_owner)?
     } else if may_have_address && !is_unassigned(view, vip) {
+        // `is_unassigned` has excluded the VIPs that are left off on purpose, because there are too many.
         view.config.interface_of(vip)?
     } else {
         return None;
@@ -132,19 +134,22 @@ pub(super) fn omits_addresses(view: &View) -> bool {
     view.config.vips.len() > MAX_ASSIGNED && view.uses_ebpf()
 }
 
-/// Whether a VIP is deliberately not assigned to any interface. Where there are too many VIPs to assign, that applies
-/// to each Service VIP whose traffic the eBPF programs can handle without the kernel.
+/// Whether a VIP is deliberately not assigned to any interface.
+///
+/// That happens only if there are too many VIPs to assign. It then applies to each Service VIP whose traffic the eBPF
+/// programs can handle without the kernel.
 pub fn is_unassigned(view: &View, vip: &IpAddr) -> bool {
     if !omits_addresses(view) {
         return false;
     }
     let Some(record) = view.config.vips.get(vip) else { return false };
 
-    // These features need the address in the kernel. `flushed` asks to delete the VIP's conntrack entries on takeover,
-    // which happens when the address is added.
+    // These features need the address in the kernel. Conntrack entries are flushed when the address is added.
+    let flushes_conntrack = record.flushed;
     let needs_address =
-        record.is_routed() || record.egress || record.flushed || record.macvlan.is_some();
-    if !record.of_service || needs_address {
+        record.is_routed() || record.egress || flushes_conntrack || record.macvlan.is_some();
+    let belongs_to_service = record.of_service;
+    if !belongs_to_service || needs_address {
         return false;
     }
 

@@ -23,7 +23,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pace {
     /// The number of peers; 0 in a small cluster.
-    large_cluster_peers: usize,
+    peer_count_if_large: usize,
     /// This is an entry host.
     receives_clients: bool,
     /// The addresses of the other owners.
@@ -31,20 +31,21 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Computes how much a host with this number of `peers` slows its checks of them. `is_entry` says whether clients
-    /// send to this host, and `owners` has the addresses of the other hosts that own VIPs.
+    /// Describes a host's place in the cluster, which decides how often it checks its `peers`. `receives_clients` says
+    /// whether clients send their packets to this host, and `owners` has the addresses of the other hosts that own
+    /// VIPs.
     ///
-    /// If all peers can be checked in one interval, nothing is slowed, and the roles do not matter.
-    pub fn new(peers: usize, is_entry: bool, owners: BTreeSet<IpAddr>) -> Self {
+    /// If all peers can be checked in one interval, the cluster counts as small, and the other arguments are ignored.
+    pub fn new(peers: usize, receives_clients: bool, owners: BTreeSet<IpAddr>) -> Self {
         if peers <= CHECKS_PER_INTERVAL {
             Self::default()
         } else {
-            Self { large_cluster_peers: peers, receives_clients: is_entry, owners }
+            Self { peer_count_if_large: peers, receives_clients, owners }
         }
     }
 
     /// Computes how much this host slows its checks of peers, to bound its background traffic in a large cluster. That
-    /// depends on the number of peers, on whether clients send to this host, and on which peers own VIPs.
+    /// depends on the number of peers, on whether this host receives the clients' packets, and on which peers own VIPs.
     pub fn of(view: &View) -> Self {
         let peers = watched_peers(view).count();
         // If all peers can be checked within one interval, nothing needs to be slowed.
@@ -68,7 +69,8 @@ impl Pace {
 
     /// Whether the cluster is so small that no host needs to slow its checks of peers.
     pub fn is_small(&self) -> bool {
-        self.large_cluster_peers == 0
+        // The count is stored only for a large cluster, and is 0 otherwise.
+        self.peer_count_if_large == 0
     }
 
     /// Whether this host checks all its peers at the highest rate. Every host of a small cluster does; in a large one,
@@ -81,33 +83,36 @@ impl Pace {
         self.owners.contains(peer)
     }
 
-    /// The factor by which the interval between checks of `peer` is lengthened. The owner of a VIP receives the
-    /// clients' traffic, so it is checked at the highest rate.
+    /// The factor by which the interval between checks of `peer` is lengthened. The owner of a VIP is the entry point
+    /// of the clients' traffic, so it gets the smallest factor.
     pub fn factor(&self, peer: &IpAddr) -> u32 {
         if self.is_owner(peer) { self.entry_factor() } else { self.usual_factor() }
     }
 
-    /// The factor by which the interval between checks is lengthened for a peer that owns no VIP. It is larger if
-    /// neither host receives the clients' traffic.
+    /// The factor by which the interval between checks is lengthened for a peer that owns no VIP. It is the smallest
+    /// factor if the cluster is small or this host receives the clients' traffic, and larger otherwise.
     pub fn usual_factor(&self) -> u32 {
-        if self.is_attentive() {
+        let needs_highest_rate = self.is_attentive();
+        if needs_highest_rate {
             self.entry_factor()
         } else {
-            self.large_cluster_peers.div_ceil(CHECKS_PER_INTERVAL) as u32
+            self.peer_count_if_large.div_ceil(CHECKS_PER_INTERVAL) as u32
         }
     }
 
-    /// The factor by which the interval between checks is lengthened if one of the two hosts is an entry host, which
-    /// receives the clients' traffic. It is 1 while such a host can check all its peers in one interval.
+    /// The smallest factor by which the interval between health checks of peers is lengthened. It applies if this host
+    /// or the checked peer is an entry host, which receives the clients' traffic. It is 1 up to 250 peers.
     pub fn entry_factor(&self) -> u32 {
-        self.large_cluster_peers.div_ceil(ENTRY_HOST_CHECKS_PER_INTERVAL).max(1) as u32
+        self.peer_count_if_large.div_ceil(ENTRY_HOST_CHECKS_PER_INTERVAL).max(1) as u32
     }
 
     /// How long a task should sleep after each pass over all peers, so that in a large cluster it handles their packets
     /// in batches. It is zero while the intervals between checks are not lengthened, and grows with the cluster.
     pub fn pause(&self) -> Duration {
-        let extra_intervals = self.entry_factor() - 1;
-        Duration::from_millis(5) * extra_intervals
+        const PAUSE_PER_EXTRA_INTERVAL: Duration = Duration::from_millis(5);
+
+        let smallest_slowdown = self.entry_factor();
+        PAUSE_PER_EXTRA_INTERVAL * (smallest_slowdown - 1)
     }
 
     /// The delay of the check at `index`, of many that became due together.
@@ -116,10 +121,12 @@ impl Pace {
     }
 }
 
-/// Whether clients on other hosts send to this one.
+/// Whether this host is an entry point for the traffic of clients on other hosts. It is if it owns a VIP, or if VIPs
+/// are announced by routes, since routers may then send their packets to any host.
 pub fn is_entry(view: &View) -> bool {
+    let roles_by_vip = &view.standings;
     view.config.routing.is_some()
-        || view.standings.values().any(|role| matches!(role, VipRole::Owner { .. }))
+        || roles_by_vip.values().any(|role| matches!(role, VipRole::Owner { .. }))
 }
 
 #[cfg(test)]

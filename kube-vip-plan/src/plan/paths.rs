@@ -97,7 +97,7 @@ pub(super) fn is_any_blocked(probes: &Probes) -> bool {
 /// If the network blocks the preferred path to a peer, returns a warning that names the fallback in use, the cause and
 /// the remedy. In these warnings, a "port" is a host's port on the switch.
 pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
-    // A family in which the peer is not probed has no path of its own to report.
+    // Return early if the peer is not probed in this family, which then has no path of its own to report.
     probe_in_family(probes, peer, v4)?;
 
     let paths = probe_results(probes, peer, v4);
@@ -112,7 +112,8 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
             "forwarding to {id} through a tunnel: the network drops packets with a client's source \
              address; allow any source address on this host's port"
         )),
-        // Probes are lost on a further link, so the packets for that link's VIPs take the default link instead.
+        // Probes are lost on a link other than the default one, so the packets for that link's VIPs take the default
+        // link instead.
         (_, PathState::Blocked) => Some(format!(
             "forwarding to {id} over the default link instead of the VIP's, which has lost probes; \
              check that both ports work, and that this host's allows any source address"
@@ -244,7 +245,8 @@ fn may_forward_to_peers(balancer: &LoadBalancer) -> bool {
     matches!(balancer.forwarding, Forwarding::Auto | Forwarding::DirectRoute | Forwarding::Tunnel)
 }
 
-/// Chooses a few VIPs of the configured load balancers as source addresses for path probes.
+/// Chooses a few VIPs of the configured load balancers as source addresses for path probes, in IPv4 if `v4` and else in
+/// IPv6.
 ///
 /// Only VIPs with a backend on this host qualify, since this host sends replies from those anyway. Some networks learn
 /// an address's location from any packet, so a probe from another VIP could divert its traffic.
@@ -257,13 +259,13 @@ fn sample_configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSe
         .filter(|balancer| balancer.bind_to_vip && may_forward_to_peers(balancer));
 
     let vips = balancers.flat_map(|balancer| {
-        // `on` yields the VIPs that serve this load balancer.
         let balancer_vips = balancer.on(&config.vips);
         balancer_vips.filter(|vip| has_local_backend(desired, balancer, **vip))
     });
     sample_of_family(vips.copied(), v4)
 }
 
+/// Whether the load balancer's frontend on `vip` has a backend that runs on this host.
 fn has_local_backend(desired: &DataPlane, balancer: &LoadBalancer, vip: IpAddr) -> bool {
     let port = (vip, balancer.port, balancer.protocol);
     let Some(frontend) = desired.frontends.get(&port) else { return false };
@@ -272,10 +274,11 @@ fn has_local_backend(desired: &DataPlane, balancer: &LoadBalancer, vip: IpAddr) 
 }
 
 /// Chooses a few VIPs of Services as source addresses for path probes, in IPv4 if `v4` and else in IPv6. A VIP
-/// qualifies if one of its ports may forward to peers, and Pods on this node may send from it.
+/// qualifies if one of its ports may forward to peers, and Pods on this node may send from it anyway. A probe from any
+/// other VIP could make the network divert that VIP's traffic to this node.
 fn sample_service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
     // The ports are sorted by address, so the search starts at the lowest address of the IP family. `MAX_PORTS` bounds
-    // its cost. If it runs on into the other family, `sample_of_family` drops those addresses.
+    // its cost. A search for IPv4 may also reach IPv6 addresses, which `sample_of_family` drops.
     let lowest = if v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let first_key = (lowest, 0, Protocol::Tcp);
     let ports = view.ports.starting_at(&first_key).take(MAX_PORTS);

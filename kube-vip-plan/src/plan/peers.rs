@@ -78,13 +78,18 @@ fn describe_probe_obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) 
 /// Explains why packets cannot be forwarded to `peer` over IPv4 (if `v4`) or IPv6: it has no agent, the path to its new
 /// agent is still being tested, or its probe results rule it out. Returns `None` if they can.
 ///
-/// `digest` identifies this host's hash seed, which the peer must share.
-pub(super) fn unusable_reason(view: &View, digest: u64, peer: &Peer, v4: bool) -> Option<String> {
+/// `hash_seed` is this host's, which the peer must share.
+pub(super) fn unusable_reason(
+    view: &View,
+    hash_seed: u64,
+    peer: &Peer,
+    v4: bool,
+) -> Option<String> {
     if view.untested_peers().contains(&peer.id) {
         return Some(format!("the path to the new agent of {} is being tested", peer.id));
     }
     if view.config.may_have_agent(&peer.id) {
-        return describe_probe_obstacle(digest, &view.probes, peer, v4);
+        return describe_probe_obstacle(hash_seed, &view.probes, peer, v4);
     }
 
     // A peer without an agent is never usable. If it does not even answer ARP or NDP, that is reported instead.
@@ -103,35 +108,37 @@ fn tolerates_missing_agent(view: &View, balancer: &LoadBalancer) -> bool {
     balancer.affinity == Affinity::ClientIp || view.is_service_port(balancer)
 }
 
-/// Why one load balancer cannot forward to a peer; `None` if it can. `digest` identifies this host's hash seed, which
+/// Why one load balancer cannot forward to a peer; `None` if it can. `hash_seed` is this host's, which
 /// the peer must share.
 ///
 /// Unlike [`unusable_reason`], this may accept a peer whose agent is down.
 pub(super) fn unusable_reason_for_balancer(
     view: &View,
-    digest: u64,
+    hash_seed: u64,
     balancer: &LoadBalancer,
     peer: &Peer,
     v4: bool,
 ) -> Option<String> {
-    // The tables of a peer without an agent become outdated. It is safe to use only while this host tracks which ports
-    // have changed since, which it does in `outdated_ports`.
+    // A peer without an agent misses changes of ports. It can still be used for the other ports, if this host records
+    // which ones it has missed. Each peer for which that is done has a key in `outdated_ports`.
     let tracks_missed_changes = view.outdated_ports().contains_key(&peer.id);
     let ignores_missing_agent = tracks_missed_changes && tolerates_missing_agent(view, balancer);
     if !ignores_missing_agent {
-        return unusable_reason(view, digest, peer, v4);
+        return unusable_reason(view, hash_seed, peer, v4);
     }
 
     // The peer is judged as if its agent had just been seen, so that only other obstacles count.
-    describe_probe_obstacle(digest, &probes_as_if_agent_ran(view, peer), peer, v4)
+    describe_probe_obstacle(hash_seed, &probes_as_if_agent_ran(view, peer), peer, v4)
 }
 
-/// A copy of a peer's probe results, in which each reply says that the peer's agent has just been active.
+/// Copies a peer's probe results, and alters each reply to say that its agent has just been active. The caller can then
+/// look for obstacles other than the missing agent.
 fn probes_as_if_agent_ran(view: &View, peer: &Peer) -> Probes {
     let mut probes = Probes::new();
     for address in &peer.addresses {
         let Some(mut probe) = view.probes.get(address).copied() else { continue };
         if let Probe::Answered(reply) = &mut probe {
+            // The seconds since the agent was last active.
             reply.age = 0;
         }
         probes.insert(*address, probe);
@@ -155,12 +162,11 @@ pub(super) fn missing_frontend_error(
         ));
     }
 
-    // Peers report only the VIPs of configured load balancers, so nothing is known about one on host addresses.
-    // Services' VIPs are too many to report, and all hosts learn of a new Service at the same time anyway. A configured
-    // load balancer is recognised by being an element of the configuration's list.
-    let is_configured =
+    // Peers report only the VIPs of the load balancers in the configuration, so nothing is known about host addresses
+    // or Services. Services' VIPs are too many to report, and all hosts learn of a new Service at the same time anyway.
+    let is_element_of_config =
         view.config.load_balancers.iter().any(|other| std::ptr::eq(other, balancer));
-    if !balancer.bind_to_vip || !is_configured {
+    if !balancer.bind_to_vip || !is_element_of_config {
         return None;
     }
 
@@ -178,18 +184,18 @@ fn vips_reported_by(view: &View, peer: &Peer) -> Option<Served> {
     })
 }
 
-/// The VIPs of configured load balancers that this host has frontends for, in the form in which it reports them to its
-/// peers. Returns `None` if there are too many to report.
+/// The VIPs to report to the peers as served: those of the configured load balancers that are in this host's data
+/// plane. Returns `None` if there are too many to report.
 fn served_vips(config: &Config, desired: &DataPlane) -> Option<Served> {
     let balancers = config.load_balancers.iter().filter(|balancer| balancer.bind_to_vip);
-    let vips = balancers.flat_map(|balancer| balancer.on(&config.vips)).copied();
-    Served::new(vips.filter(|vip| desired.vips.contains_key(vip)))
+    let balancer_vips = balancers.flat_map(|balancer| balancer.on(&config.vips)).copied();
+    Served::new(balancer_vips.filter(|vip| desired.vips.contains_key(vip)))
 }
 
-/// The IP families to probe; `true` is IPv4.
+/// The IP families to probe, each as a flag that is true for IPv4. IPv6 is included only if it is enabled.
 fn probed_families(config: &Config) -> impl Iterator<Item = bool> + use<> {
-    let ipv6 = config.limits.ipv6;
-    [IPV4, IPV6].into_iter().filter(move |v4| *v4 || ipv6)
+    let is_ipv6_enabled = config.limits.ipv6;
+    [IPV4, IPV6].into_iter().filter(move |is_ipv4| *is_ipv4 || is_ipv6_enabled)
 }
 
 /// Lists each probed address of each peer, as the peer's id, the address, and the reason why packets cannot be
@@ -210,8 +216,8 @@ pub fn peer_obstacles<'a>(
     obstacles
 }
 
-/// Plans this host's probing of its peers: the addresses to send from and to, the network paths to test, and the VIPs
-/// that it reports as served.
+/// Plans this host's probing of its peers: the addresses to send from and to, the network paths to test, and the list
+/// of its own VIPs, which it sends to the peers along with the probes.
 pub fn targets(view: &View, desired: &DataPlane) -> Targets {
     let local = &view.config.local_peer;
 
@@ -244,8 +250,11 @@ pub fn targets(view: &View, desired: &DataPlane) -> Targets {
     }
 }
 
-/// The probe size for a tunnelled peer: the full MTU, to detect black holes.
+/// The packet size with which to probe a peer for a path MTU black hole. Only a peer that is reached through a tunnel
+/// is probed for that.
 fn probe_size(node: &Node, v4: bool) -> Option<u16> {
-    let hop = node.hop(v4).filter(|hop| hop.through == HopKind::Tunnel)?;
-    Some(hop.full.min(u16::MAX.into()) as u16)
+    let tunnel_hop = node.hop(v4).filter(|hop| hop.through == HopKind::Tunnel)?;
+    // Use the MTU of the interface and route, even if lost probes have lowered the one in use.
+    let route_mtu = tunnel_hop.full;
+    Some(route_mtu.min(u16::MAX.into()) as u16)
 }

@@ -28,13 +28,13 @@ impl<'a> PreviousPlan<'a> {
         let Topology { view, seed, nodes, alternate_paths, .. } = *topology;
 
         has_same_path_settings(&old_view.config, &view.config)
-            // The hash seed.
+            // The data plane stores the hash seed as its `digest`.
             && old_dataplane.digest == seed
-            // The default and alternate next hops to all hosts.
+            // The default next hops to all hosts, and their alternate paths, which are stored as `detours`.
             && old_dataplane.nodes == *nodes
             && old_dataplane.detours == *alternate_paths
-            && has_same_observations(old_view, view)
-            // This node's networks on further interfaces, which a Pod's node may lack.
+            && has_same_network_and_peer_state(old_view, view)
+            // The subnets on this node's secondary interfaces.
             && side_networks::find(old_view) == topology.side_networks
             // The peers behind a stateful firewall.
             && BlockedPeers::of(old_view) == topology.blocked_peers
@@ -44,13 +44,13 @@ impl<'a> PreviousPlan<'a> {
 
     /// Whether a VIP has been added or removed whose address is also that of a Service's backend. Such a backend loses
     /// or regains its path, because VIPs are not used as backends.
-    pub(super) fn has_vip_change_at_backend(&self, topology: &Topology<'_>) -> bool {
+    pub(super) fn is_backend_address_among_changed_vips(&self, topology: &Topology<'_>) -> bool {
         let mut candidates: Vec<IpAddr> = Vec::new();
         for change in self.desired.dataplane.vips.changes(topology.vips) {
             let is_added_or_removed = change.old.is_none() || change.new.is_none();
             // The last plan's index of backend subnets rules out most addresses cheaply. It lacks newer backends, but
             // their ports are replanned anyway.
-            if is_added_or_removed && self.desired.networks.may_contain_backend(*change.key) {
+            if is_added_or_removed && self.desired.networks.may_be_backend_address(*change.key) {
                 candidates.push(*change.key);
             }
         }
@@ -118,7 +118,7 @@ fn has_moved_vip(old: &Config, new: &Config) -> bool {
 
 /// Whether the two views agree on everything observed about the network, the peers and the firewall that the choice of
 /// forwarding paths depends on.
-fn has_same_observations(old: &View, new: &View) -> bool {
+fn has_same_network_and_peer_state(old: &View, new: &View) -> bool {
     old.hops == new.hops
         && old.cut_off == new.cut_off
         && old.silent_hosts() == new.silent_hosts()

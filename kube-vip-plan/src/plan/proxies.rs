@@ -39,21 +39,23 @@ pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
     proxies
 }
 
-/// The addresses of an HTTP proxy, each with whether this host should listen there now. They are all VIPs, or the
-/// wildcard address if the proxy is not bound to VIPs.
-fn http_listeners(view: &View, vips: &Vips, balancer: &HttpBalancer) -> Vec<Listener> {
+/// Lists the addresses of an HTTP proxy, each with whether this host should listen there now. A proxy that is bound to
+/// VIPs has every configured VIP, and any other has the wildcard address. `planned_vips` says which VIPs this host
+/// owns.
+fn http_listeners(view: &View, planned_vips: &Vips, balancer: &HttpBalancer) -> Vec<Listener> {
     if !balancer.bind_to_vip {
         return vec![Listener { address: Ipv6Addr::UNSPECIFIED.into(), is_active: true }];
     }
 
     let addresses = view.config.vips.addresses();
     addresses
-        .map(|vip| Listener { address: *vip, is_active: listens_at(view, vips, vip) })
+        .map(|vip| Listener { address: *vip, is_active: listens_at(view, planned_vips, vip) })
         .collect()
 }
 
-/// The addresses of a load balancer's TCP proxy, each with whether this host should listen there now: the load
-/// balancer's VIPs, if the proxy serves those, and its `listen` addresses.
+/// Lists the addresses of a load balancer's TCP proxy, each with whether this host should listen there now.
+///
+/// These are its `listen` addresses. A load balancer that proxies all connections to its VIPs has those VIPs too.
 fn tcp_listeners(view: &View, vips: &Vips, balancer: &LoadBalancer) -> Vec<Listener> {
     let options = view.config.options_of(&balancer.name);
 
@@ -75,8 +77,8 @@ fn tcp_listeners(view: &View, vips: &Vips, balancer: &LoadBalancer) -> Vec<Liste
     listeners
 }
 
-/// Whether a proxy should listen at a VIP: while this host owns it, and while it keeps the address as the last owner
-/// until the election names the next. Closing the listener any earlier would end its connections.
+/// Whether a proxy should listen at a VIP. It does while this host owns the VIP. A former owner also goes on listening
+/// until the next one is elected, because closing the listener would end its connections.
 fn listens_at(view: &View, vips: &Vips, vip: &IpAddr) -> bool {
     if is_owned(vips, vip) {
         return true;
@@ -154,10 +156,12 @@ fn plan_proxy(
         upstreams.push(Upstream { backend, excluded, health });
     }
 
-    // A backend that awaits its first result is excluded too, but has not failed.
-    let mut usable = upstreams.iter().filter(|upstream| upstream.backend.weight > 0).peekable();
-    let fails_open =
-        all_down_policy == AllDown::Keep && usable.peek().is_some() && usable.all(has_failed);
+    // A backend whose first probe is still running is not `up`, and so is excluded. But it does not count as failed.
+    let mut with_weight =
+        upstreams.iter().filter(|upstream| upstream.backend.weight > 0).peekable();
+    let fails_open = all_down_policy == AllDown::Keep
+        && with_weight.peek().is_some()
+        && with_weight.all(has_failed);
     if fails_open {
         for upstream in &mut upstreams {
             upstream.excluded = false;

@@ -34,10 +34,12 @@ const MAX_SIDE_DEVICES: usize = MAX_ROUTABLE;
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let balances_on_reply_devices = balances_on_reply_devices(view);
     let mut devices = select_devices(view);
+    // The lowest indices are the oldest devices.
     devices.sort_by_key(|(_, link)| link.index);
 
     let mut planned = BTreeMap::new();
     for (name, link) in devices {
+        // The type `Uplink` describes any interface that gets programs.
         let mut device = reply_device(link);
         // Only the oldest devices get the ingress program. A member of a bridge or bond gets none, because its packets
         // go on to that device.
@@ -45,7 +47,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
             && planned.len() < MAX_SIDE_DEVICES
             && !is_bridge_or_bond_member(view, link);
         if is_side_device {
-            // Despite its name, `xdp` selects the ingress hook. Setting it has the ingress program attached, at TC.
+            // Attach the ingress program at TC. The field `xdp` selects the hook, whether or not that is XDP.
             device.xdp = XdpMode::Tc;
         }
         planned.insert(name.clone(), device);
@@ -54,9 +56,9 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
 }
 
 /// Whether every interface that a route could send a reply through needs the egress program. That is so if this host
-/// balances with eBPF, unless the user has turned the automatic selection off. With nftables, conntrack translates
-/// replies on all interfaces.
-fn covers_routable_devices(view: &View) -> bool {
+/// balances with eBPF, unless the user has turned the automatic selection off. With nftables no program is needed,
+/// because conntrack translates replies on all interfaces.
+fn must_include_routable_devices(view: &View) -> bool {
     let selects_automatically = view.config.reply_devices.by_kind;
     selects_automatically && view.uses_ebpf() && uplinks::is_balancing(view)
 }
@@ -64,7 +66,9 @@ fn covers_routable_devices(view: &View) -> bool {
 /// Whether interfaces other than the uplinks also get the load balancer's ingress program, so that clients behind them
 /// reach the VIPs. That is done only outside Kubernetes, where the host is configured by a file.
 fn balances_on_reply_devices(view: &View) -> bool {
-    covers_routable_devices(view) && view.is_plain_host() && view.config.xdp_mode != XdpMode::None
+    // `xdpMode: none` turns the ingress program off at every hook, including TC.
+    let has_ingress_program = view.config.xdp_mode != XdpMode::None;
+    must_include_routable_devices(view) && view.is_plain_host() && has_ingress_program
 }
 
 /// Selects the interfaces, other than uplinks, through which a backend's reply may leave: those that the user has
@@ -72,25 +76,25 @@ fn balances_on_reply_devices(view: &View) -> bool {
 fn select_devices(view: &View) -> Vec<(&String, &Link)> {
     let rules = &view.config.reply_devices;
     let own_wireguard_group = LinkGroups::of(&view.config.instance).wireguard();
-    let includes_routable = covers_routable_devices(view);
+    let includes_routable = must_include_routable_devices(view);
     let includes_containers = balances_on_reply_devices(view);
 
     let mut selected = Vec::new();
     let mut candidates = Vec::new();
     for (name, link) in &view.links {
-        // The eBPF programs can parse Ethernet frames and bare IP packets. The agent's own WireGuard devices are
-        // skipped, because they are planned as uplinks.
-        let is_ethernet = link.mac != Mac::default();
+        // The eBPF programs can parse Ethernet frames and bare IP packets. Some devices, such as the loopback, count as
+        // neither. The agent's own WireGuard devices are skipped, because they are planned as uplinks.
+        let has_mac_address = link.mac != Mac::default();
         let carries_bare_ip = link.lacks_ethernet;
-        let has_known_framing = is_ethernet || carries_bare_ip;
+        let has_known_framing = has_mac_address || carries_bare_ip;
         if !has_known_framing || link.group == own_wireguard_group || view.is_uplink(name) {
             continue;
         }
 
-        // `name` matches the user's name patterns, and `by_kind` turns the automatic selection on.
-        let is_named_by_user = rules.name(name);
-        let is_selected_overlay = rules.by_kind && OVERLAYS.contains(&link.kind.as_str());
-        if is_named_by_user || is_selected_overlay {
+        let matches_user_pattern = rules.name(name);
+        let selects_automatically = rules.by_kind;
+        let is_selected_overlay = selects_automatically && OVERLAYS.contains(&link.kind.as_str());
+        if matches_user_pattern || is_selected_overlay {
             selected.push((name, link));
         } else if (includes_routable && is_routable(view, name, link))
             || (includes_containers && leads_to_containers(view, name, link))
@@ -106,8 +110,9 @@ fn select_devices(view: &View) -> Vec<(&String, &Link)> {
     selected
 }
 
-/// Whether an interface that carries replies is also planned to get the load balancer's ingress program, so that
-/// clients behind it reach the VIPs. That takes effect only if the uplinks use TC.
+/// Whether an interface that carries replies is a "side device": one that also gets the load balancer's ingress
+/// program, so that clients behind it reach the VIPs. The driver attaches that program only if there are frontends, and
+/// no uplink uses XDP.
 #[doc(hidden)]
 pub fn is_side_device(reply_device: &Uplink) -> bool {
     // The field `xdp` holds the ingress hook, which is either TC or none on these interfaces.
@@ -140,7 +145,8 @@ fn leads_to_containers(view: &View, name: &str, link: &Link) -> bool {
         && (leads_to_pod(name, link) || is_pod_bridge(view, link))
 }
 
-/// Whether the link is a port of another device, such as a bond or a bridge.
+/// Whether the link is a port of another device, such as a bond or a bridge. A VRF does not count: it only gives its
+/// members a routing table of their own.
 fn is_bridge_or_bond_member(view: &View, link: &Link) -> bool {
     view.links.values().any(|other| link.controller == Some(other.index) && other.kind != "vrf")
 }
@@ -160,10 +166,9 @@ pub(super) fn is_pod_bridge(view: &View, link: &Link) -> bool {
 /// Whether the link is the host's end of a Pod's or container's interface.
 ///
 /// If the agent itself runs in a container, its own network interfaces are veths too. Those are told apart by a name
-/// like `eth0`, or by an address with a subnet.
+/// like `eth0`, or by an address with a subnet. A link-local address does not count.
 fn leads_to_pod(name: &str, link: &Link) -> bool {
-    let mut networks = link.addresses.iter().filter(|net| net.prefix_len() < net.max_prefix_len());
-    POD_LINKS.contains(&link.kind.as_str())
-        && !name.starts_with("eth")
-        && networks.all(|network| is_link_local(network.addr()))
+    let mut subnets = link.addresses.iter().filter(|net| net.prefix_len() < net.max_prefix_len());
+    let has_routable_subnet = subnets.any(|subnet| !is_link_local(subnet.addr()));
+    POD_LINKS.contains(&link.kind.as_str()) && !name.starts_with("eth") && !has_routable_subnet
 }

@@ -7,10 +7,10 @@ use super::vips::is_anycast;
 use crate::config::{Peer, Service};
 use crate::view::{Probe, View};
 
-/// Whether this host is the one that writes the status and events of a Service that has no single owner.
+/// Whether this host is the one that writes the status and events of a Service that currently has no single owner.
 ///
-/// That is the Service's last owner, if its agent still runs. Otherwise it is the holder of the main Lease or, where
-/// that Lease is not used, the running host with the lowest name.
+/// If the Service has had an owner, and that host's agent still runs, it is that host. Otherwise it is the holder of
+/// the main Lease or, where that Lease is not used, the running host with the lowest name.
 pub(super) fn is_reporter(view: &View, service: &Service) -> bool {
     let config = &view.config;
     let own = &config.local_peer.id;
@@ -24,6 +24,7 @@ pub(super) fn is_reporter(view: &View, service: &Service) -> bool {
         }
     }
 
+    // This is `None` if there is no main Lease.
     if let Some(holds_main_lease) = view.leads {
         return holds_main_lease;
     }

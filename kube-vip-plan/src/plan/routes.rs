@@ -31,7 +31,7 @@ pub struct Routing {
 }
 
 impl Routing {
-    /// Whether this host could serve any VIP.
+    /// Whether there is any route to announce, by BGP or in the kernel's routing table.
     pub fn has_routes(&self) -> bool {
         !self.bgp.is_empty() || !self.table_routes.is_empty()
     }
@@ -151,8 +151,8 @@ fn merge_attributes(pool: &Attributes, vip: &Attributes) -> Attributes {
     merged
 }
 
-/// The aggregate routes to advertise to one router, with their merged attributes. `requests` lists the aggregates that
-/// each address asks for; only the addresses in `announced` count.
+/// The aggregate routes to advertise to one router, with their merged attributes. `requests` maps each address to the
+/// aggregates that it asks for. Only the addresses in `announced` count.
 pub fn aggregates_for(router: &Router, announced: &Routes, requests: &Reaches) -> Aggregates {
     let this_router = (router.address.clone(), router.port);
 
@@ -197,11 +197,11 @@ pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> 
     None
 }
 
-/// The reason why this host must not announce a route for this particular VIP, or `None` if it may. The caller checks
-/// the reasons that apply to the whole host: being drained, or still learning its peers.
+/// The reason why this host must not announce a route for this particular VIP, or `None` if it may. `vip` is the
+/// address's configuration, and `planned_vips` has its state in the data plane. The caller checks the reasons that
+/// apply to the whole host: being drained, or still learning its peers.
 fn vip_specific_obstacle(
     view: &View,
-    // `vip` is the address's configuration, and `planned` its state in this host's data plane.
     planned_vips: &Vips,
     address: &IpAddr,
     vip: &config::Vip,
@@ -222,8 +222,8 @@ fn vip_specific_obstacle(
         return Some(Withheld::ServerDown);
     }
 
-    // A routed VIP is announced only after it has been assigned to its device, if it has one. "Holding" and "held"
-    // refer to that assignment, not to ownership.
+    // A routed VIP is announced only after it has been assigned to its device, if it has one. `NotHeld` means "not
+    // assigned".
     let must_be_on_interface = vip.is_routed() && vip.holding != Holding::Nowhere;
     let is_on_interface = planned.is_some_and(|planned| planned.held);
     if must_be_on_interface && !is_on_interface {
@@ -237,7 +237,7 @@ fn vip_specific_obstacle(
         return Some(Withheld::NotOwner);
     }
 
-    missing_endpoints_on_all_ports(view, address)
+    reason_if_no_port_has_endpoints(view, address)
 }
 
 /// Whether any Service port on a VIP has no frontend, and is left entirely to the service proxy.
@@ -245,12 +245,12 @@ fn has_port_left_to_proxy(view: &View, vip: &IpAddr) -> bool {
     ports_at(&view.ports, *vip).any(|(_, balancer)| balancer.lacks_frontend())
 }
 
-/// If none of the Service ports on a VIP has endpoints that justify a route to this host, returns the first port's
-/// reason. Services may share an address, and one that can be served here is enough.
-fn missing_endpoints_on_all_ports(view: &View, vip: &IpAddr) -> Option<Withheld> {
+/// Explains why this host can serve none of the Service ports on a VIP, by returning the first port's reason. Returns
+/// `None` if it can serve at least one, which is enough to announce the route.
+fn reason_if_no_port_has_endpoints(view: &View, vip: &IpAddr) -> Option<Withheld> {
     let mut first_reason = None;
     for (_, balancer) in ports_at(&view.ports, *vip) {
-        // A port without a reason can be served here, and ends the search with `None`.
+        // The `?` returns `None` at the first port that can be served here.
         let reason = missing_endpoint_reason(view, balancer, vip)?;
         first_reason.get_or_insert(reason);
     }
@@ -262,15 +262,15 @@ fn missing_endpoints_on_all_ports(view: &View, vip: &IpAddr) -> Option<Withheld>
 fn missing_endpoint_reason(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
     let has_endpoints = balancer.serving_endpoints().next().is_some();
     if !has_endpoints {
-        // Pods may need their outgoing connections from an egress VIP to become ready, so its route stays.
+        // An egress VIP keeps its route. Its Pods connect from it, and may not become ready until they can.
         let is_egress_vip = view.config.vips.get(vip).is_some_and(|record| record.egress);
         if is_egress_vip {
             return None;
         }
 
-        // `all_down` is `Refuse` unless the Service has opted in to being announced without endpoints. If it has, the
-        // only remaining condition is that of `externalTrafficPolicy: Local`.
-        if balancer.all_down == AllDown::Refuse {
+        // A Service can opt in to being announced without endpoints. Only `externalTrafficPolicy: Local` then matters.
+        let requires_endpoints = balancer.all_down == AllDown::Refuse;
+        if requires_endpoints {
             return Some(Withheld::NoEndpoint);
         }
     }
@@ -304,8 +304,8 @@ pub(super) fn may_change(view: &View, changed: &ChangedPorts) -> bool {
 /// The name of the device to which this host should assign a routed VIP, or `None` if it should not have the address.
 /// `is_owner` tells whether this host has won the VIP's election.
 ///
-/// A VIP that needs the local server is not assigned while that is down, so that local clients are routed to a healthy
-/// host.
+/// The control plane's VIP can depend on this node's API server (the "local server"). It is then not assigned while
+/// that server is down, so that local clients are routed to a healthy host.
 pub(super) fn device_to_assign<'a>(
     view: &'a View,
     address: &IpAddr,
@@ -314,8 +314,9 @@ pub(super) fn device_to_assign<'a>(
 ) -> Option<&'a str> {
     let is_server_down = vip.needs_local_server && is_server_up(view) == Some(false);
     let is_anycast = vip.owner == Owner::Everyone;
-    // The last owner keeps an "inherited" address until the election names the next one.
-    let belongs_here = is_owner || is_anycast || view.inherited_addresses().contains(address);
+    // A former owner keeps the address until the election names the next one.
+    let awaits_next_owner = view.inherited_addresses().contains(address);
+    let belongs_here = is_owner || is_anycast || awaits_next_owner;
     if is_server_down || !belongs_here {
         return None;
     }
@@ -332,7 +333,8 @@ pub(super) fn device_to_assign<'a>(
     }
 }
 
-/// The local server's health; `None` until the check has a result.
+/// Whether this node's API server passes its health check. Returns `None` until enough probes have completed (`sure`),
+/// and `Some(true)` if no such check is configured.
 pub fn is_server_up(view: &View) -> Option<bool> {
     let Some(check) = checks::local_server(&view.config) else { return Some(true) };
     view.health.get(&check).filter(|health| health.sure).map(|health| health.up)
@@ -350,9 +352,9 @@ fn table_route_interface(view: &View, address: &IpAddr) -> Option<u32> {
 
 /// Whether this host should assume that it is cut off, because it can reach none of its peers.
 ///
-/// A host that is cut off resets no connections. But if the peers have died instead, their clients should get resets.
-/// Two further conditions must therefore hold. There must be at least two peers. And either VIPs are routed, or clients
-/// send only to other hosts.
+/// A host that is cut off resets no connections. That is wrong if it is the peers that have died, because their clients
+/// need resets. So the result is false in two doubtful cases: if there is only one peer, or if clients send directly to
+/// this host and VIPs are not routed.
 pub fn has_lost_all_peers(view: &View) -> bool {
     if view.config.probed_peers().count() <= 1 {
         return false;
@@ -361,15 +363,17 @@ pub fn has_lost_all_peers(view: &View) -> bool {
     let addresses = nodes::remote_addresses(&view.config);
     let mut hops = addresses.filter_map(|address| view.hops.get(&address));
     let has_routed_vips = view.config.routing.is_some();
-    hops.all(is_lost) && (has_routed_vips || !has_direct_clients(view))
+    hops.all(is_out_of_reach) && (has_routed_vips || !has_direct_clients(view))
 }
 
-fn is_lost(hop: &Hop) -> bool {
+/// Whether there is no route, or the next hop does not answer ARP or NDP.
+fn is_out_of_reach(hop: &Hop) -> bool {
     matches!(hop, Hop::Unresolved { .. } | Hop::Routed { mac: None, .. } | Hop::Unreachable)
 }
 
-/// Whether clients send to this host directly: to a VIP that it attracts, or to a load balancer on its own addresses.
+/// Whether clients send their packets to this host directly: to a VIP that it owns or announces by a route, or to a
+/// load balancer on its own addresses.
 fn has_direct_clients(view: &View) -> bool {
-    let attracts_vips = pace::is_entry(view);
-    attracts_vips || view.config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip)
+    let receives_vip_traffic = pace::is_entry(view);
+    receives_vip_traffic || view.config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip)
 }

@@ -36,15 +36,15 @@ pub(super) fn with_last_known_next_hops(view: &View) -> Cow<'_, View> {
     result
 }
 
-/// If a backend's host has stopped answering, and this host could forward to it before that, returns the host and the
-/// stage of its silence.
+/// If a backend's host has stopped answering, and could take forwarded packets before that, returns that peer. The
+/// [`Silence`] says whether the outage is still brief or prolonged, or whether the peer is dead or has rebooted.
 pub(super) fn formerly_usable_peer<'a>(
     topology: &Topology<'a>,
     balancer: &LoadBalancer,
     backend: &Backend,
     vip: IpAddr,
 ) -> Option<(&'a Peer, Silence)> {
-    let host = silent_host_of(topology.view, backend)?;
+    let outage = silent_host_of(topology.view, backend)?;
     let peer = topology.view.config.remote_peer(backend.node.as_deref()?)?;
     let v4 = vip.is_ipv4();
 
@@ -56,16 +56,17 @@ pub(super) fn formerly_usable_peer<'a>(
         return None;
     }
 
-    // The host is judged by its last probe results from before the silence. They must show the same hash seed as here.
-    let obstacle = peers::probe_obstacle(topology.seed, &host.probes, peer, v4);
-    let was_usable = host.had_data_plane() && obstacle.is_none();
-    was_usable.then_some((peer, host.silence))
+    // The peer is judged by its last probe results from before the outage. One condition is that it has this host's
+    // hash seed, since it would otherwise choose other backends.
+    let obstacle = peers::probe_obstacle(topology.seed, &outage.probes, peer, v4);
+    let was_usable = outage.had_data_plane() && obstacle.is_none();
+    was_usable.then_some((peer, outage.silence))
 }
 
 /// Adjusts a frontend whose backends have no path because their host has stopped answering probes.
 ///
-/// While such a host may come back, its backends can get a path again. If clients should retry, the frontend is also
-/// made to ignore their packets instead of refusing them.
+/// While such a host may come back, packets can be sent to its backends again. If clients should retry, the frontend is
+/// also made to drop their packets instead of refusing them.
 pub(super) fn restore_paths(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -76,7 +77,8 @@ pub(super) fn restore_paths(
     if view.silent_hosts().is_empty() {
         return;
     }
-    // Neither of these forwards packets to a peer's load balancer.
+    // There is nothing to restore if only local backends are used, or in WireGuard mode. No packets are forwarded to a
+    // peer's load balancer then.
     if balancer.forwarding == Forwarding::Local || view.config.wireguard.is_some() {
         return;
     }
@@ -142,16 +144,18 @@ impl PathRestorer<'_, '_> {
                 continue;
             }
 
-            // A host keeps its connections until it counts as dead or rebooted. The control plane's load balancer gives
-            // up earlier, once the host's API server is known to be gone.
+            // The host may come back until it counts as dead or rebooted. For the control plane, that hope also ends
+            // once its API server is known to be gone.
             let may_come_back =
                 host.keeps_connections() && (is_service || !host.has_lost_api_server);
             if may_come_back {
                 let restored_path = self.restore_path(backend);
                 outcome.has_changed_backends = true;
-                outcome.must_drop |= self.must_drop_after(restored_path);
+                outcome.must_drop |= self.needs_silent_flag(restored_path);
             } else {
-                // A refusal helps only a client that can go to another backend, or whose connection a reboot has ended.
+                // Refusing a client helps if it can go to another backend, or if a reboot has ended its connection
+                // anyway. Otherwise its packets are dropped. A backend with weight 0 would get no new clients, so it
+                // does not count.
                 let would_refusal_help =
                     self.has_usable_backend || host.silence == Silence::Rebooted;
                 outcome.must_drop |= backend.weight > 0 && !would_refusal_help;
@@ -165,8 +169,8 @@ impl PathRestorer<'_, '_> {
     fn restore_path(&self, backend: &mut Backend) -> RestoredPath {
         let Self { topology, balancer, vip, has_usable_backend } = *self;
         if topology.view.uses_nftables() {
-            // nftables would end the UDP flows of a backend without a path, so it gets one through the kernel. New
-            // flows go to the other backends, if there are any.
+            // nftables ends the UDP flows of a backend that has no path. So let this host's kernel route the backend's
+            // packets. New flows go to the other backends, if there are any.
             backend.way = ForwardingPath::Kernel(topology.view.config.local_peer.id.clone());
             if has_usable_backend {
                 backend.weight = 0;
@@ -186,18 +190,19 @@ impl PathRestorer<'_, '_> {
         RestoredPath::None
     }
 
-    /// Whether the frontend needs its flag `silent`, given the path that was restored for a backend whose host has
-    /// stopped answering.
+    /// Whether the frontend's flag `silent` must be set. `restored_path` is the path, if any, that was given back to a
+    /// backend whose host has stopped answering.
     ///
-    /// The flag has two effects. Packets without a backend are discarded instead of refused. And with session affinity,
-    /// the eBPF programs do not send a UDP datagram to other hosts in search of its session.
-    fn must_drop_after(&self, restored_path: RestoredPath) -> bool {
+    /// The flag has two effects, and each arm below needs at most one. Packets without a backend are dropped instead of
+    /// refused. And with session affinity, other hosts are not searched for a UDP datagram's session.
+    fn needs_silent_flag(&self, restored_path: RestoredPath) -> bool {
         match restored_path {
             // With nftables, the backend has a path again, so its clients are not refused.
             RestoredPath::ThroughKernel => false,
-            // A search could end at the host that does not answer, which would lose datagrams for the usable backends.
+            // Prevent the search if other backends are usable. It could end at the host that does not answer, and so
+            // lose their datagrams.
             RestoredPath::ToPeer => self.has_usable_backend,
-            // Without any backend, discarding a SYN makes the client retry. The host may have returned by then.
+            // Drop if there is no backend at all. The client then retries, and the host may have returned by then.
             RestoredPath::None => !self.has_usable_backend,
         }
     }

@@ -38,28 +38,30 @@ impl<'a> BlockedPeers<'a> {
         let mut peers = BTreeSet::new();
         let mut has_peer_without_firewall = false;
         for peer in view.config.probed_peers() {
-            for v4 in [IPV4, IPV6] {
-                if host_with_blocking_firewall(view, peer, v4).is_some() {
-                    peers.insert((peer.id.as_str(), v4));
+            for is_ipv4 in [IPV4, IPV6] {
+                if host_with_blocking_firewall(view, peer, is_ipv4).is_some() {
+                    peers.insert((peer.id.as_str(), is_ipv4));
                 }
             }
-            has_peer_without_firewall |= runs_without_firewall(view, peer);
+            has_peer_without_firewall |= answers_without_stateful_firewall(view, peer);
         }
 
-        // If no client sends to this host (it is no "entry"), its Service traffic comes from a VIP's owner. That may be
-        // the peer without a firewall, which can forward to all others. Avoiding the blocked peers here would then hand
-        // the port to the service proxy, and hide the clients' addresses for nothing.
-        let exempts_services = has_peer_without_firewall && !is_entry(view);
+        // If clients do not send to this host, its Service traffic comes from a VIP's owner. An owner without a
+        // firewall can forward to all peers, so this host need not avoid any. Doing so would hand the port to the
+        // service proxy, which hides the clients' addresses.
+        let receives_clients = is_entry(view);
+        let exempts_services = has_peer_without_firewall && !receives_clients;
         Self { peers, exempts_services }
     }
 
+    /// Whether a stateful firewall prevents forwarding to `peer` over IPv4 (if `v4`) or IPv6.
     pub(super) fn contains(&self, peer: &str, v4: bool) -> bool {
         self.peers.contains(&(peer, v4))
     }
 
     /// Whether a load balancer must avoid the peers that are behind a stateful firewall.
     pub(super) fn applies_to(&self, view: &View, balancer: &LoadBalancer) -> bool {
-        if self.peers.is_empty() || !heeds_stateful_firewalls(view, balancer) {
+        if self.peers.is_empty() || !avoids_stateful_firewalls(view, balancer) {
             return false;
         }
         let is_exempt = self.exempts_services && view.is_service_port(balancer);
@@ -83,28 +85,29 @@ impl<'a> BlockedPeers<'a> {
     }
 }
 
-/// Whether a configured load balancer may forward TCP or SCTP by a path that it chooses itself. The agent must then
+/// Whether any configured load balancer serves TCP or SCTP, and has the forwarding method `auto`. The agent must then
 /// test the paths to its peers for stateful firewalls.
 pub fn may_forward_tcp(config: &Config) -> bool {
-    config.load_balancers.iter().any(depends_on_firewall_test)
+    config.load_balancers.iter().any(is_auto_forwarded_tcp_or_sctp)
 }
 
 /// Whether a load balancer's path depends on the test for stateful firewalls. It does not for UDP, which conntrack
 /// accepts even if it sees only one direction, nor if the user has chosen the forwarding method.
-fn depends_on_firewall_test(balancer: &LoadBalancer) -> bool {
+fn is_auto_forwarded_tcp_or_sctp(balancer: &LoadBalancer) -> bool {
     balancer.protocol != Protocol::Udp && balancer.forwarding == Forwarding::Auto
 }
 
-/// Whether a load balancer gives up forwarding where a stateful firewall is found. Requesting the fast datapath
-/// overrules that.
-pub(super) fn heeds_stateful_firewalls(view: &View, balancer: &LoadBalancer) -> bool {
-    depends_on_firewall_test(balancer)
+/// Whether a load balancer uses NAT or the service proxy, instead of forwarding, where a stateful firewall is found.
+/// Requesting the fast datapath overrules that.
+pub(super) fn avoids_stateful_firewalls(view: &View, balancer: &LoadBalancer) -> bool {
+    is_auto_forwarded_tcp_or_sctp(balancer)
         && delivery::requested_datapath(view, &balancer.name) != Datapath::Fast
 }
 
 /// Whether a peer's programs answer probes, and no stateful firewall was found in front of it.
-fn runs_without_firewall(view: &View, peer: &Peer) -> bool {
+fn answers_without_stateful_firewall(view: &View, peer: &Peer) -> bool {
     let has_answered = |address| matches!(view.probes.get(address), Some(Probe::Answered(_)));
+    // This falls back to the IPv6 test if IPv4 has no result.
     peer.addresses.iter().any(has_answered) && !find_firewalls(view, peer, IPV4).at_peer
 }
 
@@ -158,16 +161,16 @@ fn describe_firewall(host: &str) -> String {
 /// avoids the peer because of it.
 pub fn path_degradation(view: &View, peer: &Peer, v4: bool) -> Option<String> {
     let is_probed = primary_address(peer, v4).is_some_and(|ip| view.probes.contains_key(&ip));
-    let mut balancers =
+    let mut all_balancers =
         view.config.load_balancers.iter().chain(view.ports.values().map(Arc::as_ref));
 
-    // A firewall is reported only if nothing else prevents the eBPF programs from forwarding to the peer. It may be in
-    // front of this host or of the peer.
+    // A stateful firewall can be in front of either host. It is reported only if it makes a difference: nothing else
+    // prevents forwarding to the peer, and some load balancer avoids such firewalls.
     let could_forward =
         is_probed && view.uses_ebpf() && paths::blockage(&view.probes, peer, v4).is_none();
     if could_forward
         && let Some(firewalled_host) = host_with_blocking_firewall(view, peer, v4)
-        && balancers.any(|balancer| heeds_stateful_firewalls(view, balancer))
+        && all_balancers.any(|balancer| avoids_stateful_firewalls(view, balancer))
     {
         let cause = describe_firewall(firewalled_host);
         return Some(format!(
@@ -175,5 +178,6 @@ pub fn path_degradation(view: &View, peer: &Peer, v4: bool) -> Option<String> {
             peer.id
         ));
     }
+    // Otherwise report any path that the network blocks.
     paths::degradation(&view.probes, peer, v4)
 }

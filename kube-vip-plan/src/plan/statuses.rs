@@ -33,6 +33,8 @@ pub struct Extras {
 }
 
 impl Status {
+    /// The external address of the Service's UPnP gateway, with the ports that it forwards. Returns `None` if there is
+    /// none, or if it equals one of the VIPs, which the status lists already.
     pub(super) fn gateway_entry(&self) -> Option<&(IpAddr, Vec<IngressPort>)> {
         let extras = self.extras.as_ref()?;
         extras.external.as_ref().filter(|(address, _)| !self.service.vips.contains(address))
@@ -53,11 +55,13 @@ impl Wanted for Status {
     }
 
     /// The entries for `status.loadBalancer.ingress`. A served Service gets its VIPs, followed by the external address
-    /// of its UPnP gateway, if any. For one that is not served, the configuration has the entries to write.
+    /// of its UPnP gateway, if any.
+    ///
+    /// A Service that is not served may have an outdated status. The configuration then has its corrected entries.
     fn ingress(&self) -> Vec<Ingress> {
-        let Service { vips, ports, true_status: unserved_ingress, .. } = &*self.service;
+        let Service { vips, ports, true_status: corrected_ingress, .. } = &*self.service;
         if !self.served {
-            return unserved_ingress.clone().unwrap_or_default();
+            return corrected_ingress.clone().unwrap_or_default();
         }
 
         // An entry's `place` is its IP address or host name.
@@ -94,21 +98,21 @@ pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
 /// chosen to do so: the reporter.
 pub(super) fn plan_one(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Status> {
     let owns_vip = service.vips.iter().any(|vip| is_owned(vips, vip));
-    // An anycast Service has no owner, since all hosts announce it. Its reporter publishes it as served instead.
-    let served = owns_vip || is_anycast_reporter(view, service);
+    // An anycast Service has no owner, since all hosts announce it. So its reporter is the one that publishes its VIPs.
+    let publishes_vips = owns_vip || is_anycast_reporter(view, service);
 
-    // For a Service that is not served, the configuration has the ingress entries to write, or `None` if its status is
-    // right already.
-    let unserved_ingress = service.true_status.as_ref();
-    let must_write = served || (unserved_ingress.is_some() && is_reporter(view, service));
+    // A Service that is not served may have an outdated status. This is `None` if the status is right already.
+    let corrected_ingress = service.true_status.as_ref();
+    let must_write = publishes_vips || (corrected_ingress.is_some() && is_reporter(view, service));
     if !must_write {
         return None;
     }
 
-    let has_address = served || unserved_ingress.is_some_and(|ingress| !ingress.is_empty());
+    let has_address =
+        publishes_vips || corrected_ingress.is_some_and(|ingress| !ingress.is_empty());
     Some(Status {
         service: Arc::clone(service),
-        served,
+        served: publishes_vips,
         host: owns_vip.then(|| Symbol::from(&view.config.local_peer.id)),
         // What features such as DHCP and UPnP add to the status.
         extras: if has_address { feature_results(view, service) } else { None },

@@ -33,9 +33,9 @@ pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
 
 /// The Service ports as the election must see them.
 ///
-/// Some ports work only if the VIP's owner runs one of their Pods, because it cannot forward to other nodes. Such a
-/// port is marked `Forwarding::Bypass`, like one that is left to the service proxy. The election then prefers a node
-/// with a Pod.
+/// An owner that cannot forward to other nodes can serve a port only if it runs one of the port's Pods. The election
+/// prefers such a node for the ports that are left to the service proxy, which are marked `Forwarding::Bypass`. So
+/// these ports get the same mark.
 pub fn ports_for_election(view: &View) -> ServicePorts {
     let mut ports = view.ports.clone();
     // This is `None` if nothing on this host or in the network hinders forwarding to other nodes.
@@ -50,7 +50,7 @@ pub fn ports_for_election(view: &View) -> ServicePorts {
         let is_obstructed = obstacles
             .as_ref()
             .is_some_and(|obstacles| obstacles.needs_owner_with_pod(port, balancer));
-        // A port with `externalTrafficPolicy: Local` loses all clients if its Pods are all on peers without eBPF.
+        // A port loses all clients if it has `externalTrafficPolicy: Local` and its Pods are all on peers without eBPF.
         if is_obstructed || (has_unanswered_probe && would_lose_all_clients(view, port, balancer)) {
             let bypassed =
                 LoadBalancer { forwarding: Forwarding::Bypass, ..LoadBalancer::clone(balancer) };
@@ -63,14 +63,16 @@ pub fn ports_for_election(view: &View) -> ServicePorts {
 /// Whether this host, as the VIP's owner, would drop all clients of a port with `externalTrafficPolicy: Local`, because
 /// all its Pods are on peers that run no eBPF programs.
 ///
-/// The VIP is then better left without an owner: clients keep sending to the last one, whose service proxy serves them.
+/// Unless another Service needs it, the VIP is then better left without an owner: clients keep sending to the last one,
+/// whose service proxy serves them.
 fn would_lose_all_clients(view: &View, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
     let has_policy_local = nat::preserves_client_ip(balancer);
     if !has_policy_local {
         return false;
     }
 
-    // A Service with `externalTrafficPolicy: Cluster` at the same address works on any owner.
+    // The VIP still needs an owner if a Service with `externalTrafficPolicy: Cluster` shares it, since that works on
+    // any node.
     let (vip, ..) = *port;
     if ports_at(&view.ports, vip).any(|(_, other)| !nat::preserves_client_ip(other)) {
         return false;
@@ -90,6 +92,7 @@ fn runs_without_programs(view: &View, peer: &Peer) -> bool {
     is_probed && probes.all(is_unanswered) && !view.silent_hosts().contains_key(&peer.id)
 }
 
+/// Whether the peer's probes have timed out, or its agent has announced its shutdown (`Left`).
 fn is_unanswered(probe: &Probe) -> bool {
     matches!(probe, Probe::Silent | Probe::Left)
 }
@@ -109,28 +112,34 @@ impl<'a> ForwardingObstacles<'a> {
     pub(super) fn of(view: &'a View) -> Option<Self> {
         let has_calico = view.links.contains_key(CALICO_EBPF_DEVICE);
         let has_blocked_peer = paths::is_any_blocked(&view.probes);
+        let has_rule_needing_proxy = !view.proxy_ports().is_empty();
+        let has_stateful_firewall = !view.stateful_paths().is_empty();
 
-        let has_any = has_calico
-            || has_blocked_peer
-            || !view.proxy_ports().is_empty()
-            || !view.stateful_paths().is_empty();
+        let has_any =
+            has_calico || has_blocked_peer || has_rule_needing_proxy || has_stateful_firewall;
         (has_any && view.uses_ebpf()).then_some(Self { view, has_calico, has_blocked_peer })
     }
 
+    /// Whether only the service proxy can take the port's packets to other nodes. That is so if a firewall rule needs
+    /// the proxy, and for all ports under Calico's eBPF mode, which would translate the packets that kube-vip forwards.
     fn is_left_to_proxy(&self, port: &TransportAddr) -> bool {
         self.has_calico || self.view.proxy_ports().contains_key(port)
     }
 
-    /// Whether the VIP's owner must have one of the port's Pods itself. That is so if the Service has
-    /// `externalTrafficPolicy: Local`, which rules out NAT and the service proxy, and forwarding to other nodes may
-    /// fail too.
+    /// Whether the VIP's owner must have one of the port's Pods itself.
+    ///
+    /// With `externalTrafficPolicy: Local`, neither NAT nor the service proxy may reach Pods on other nodes. That
+    /// leaves only forwarding by the eBPF programs. So the owner needs a Pod if this is obstructed, or if the port must
+    /// be left to the proxy.
     fn needs_owner_with_pod(&self, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
-        if !nat::preserves_client_ip(balancer) || balancer.forwarding != Forwarding::Auto {
+        let has_policy_local = nat::preserves_client_ip(balancer);
+        let has_default_forwarding = balancer.forwarding == Forwarding::Auto;
+        if !has_policy_local || !has_default_forwarding {
             return false;
         }
 
         let is_blocked_by_stateful_firewall = !self.view.stateful_paths().is_empty()
-            && stateful::heeds_stateful_firewalls(self.view, balancer);
+            && stateful::avoids_stateful_firewalls(self.view, balancer);
         self.is_left_to_proxy(port) || self.has_blocked_peer || is_blocked_by_stateful_firewall
     }
 

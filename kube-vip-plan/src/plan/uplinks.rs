@@ -134,8 +134,8 @@ fn add_virtual_macs(config: &Config, uplinks: &mut BTreeMap<String, Uplink>) {
 /// Despite its name, the field `xdp` selects any ingress hook: XDP, TC or none.
 fn require_tc(uplinks: &mut BTreeMap<String, Uplink>, reason: &str) {
     for uplink in uplinks.values_mut().filter(|uplink| uplink.xdp != XdpMode::None) {
-        // With `keeps_native`, an earlier agent's XDP program may stay although the plan says TC. Only an uplink that
-        // is certain to use TC already keeps its own reason.
+        // With `keeps_native`, an earlier agent's XDP program may stay although the plan says TC. An uplink that could
+        // not have used XDP anyway keeps its earlier reason.
         let might_use_xdp = uplink.xdp != XdpMode::Tc || uplink.keeps_native;
         if might_use_xdp {
             uplink.reason = Some(reason.to_owned());

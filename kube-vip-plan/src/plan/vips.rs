@@ -66,8 +66,8 @@ pub(super) fn plan_one(view: &View, address: &IpAddr) -> Option<Vip> {
 
 /// Plans a VIP's state in the data plane. `assigned_to` yields the indices of the interfaces that have the address.
 ///
-/// `owner` and `grant` say who has won the VIP's election. `held` is separate: it says that the address is assigned to
-/// an interface here, so that the kernel may get its traffic.
+/// In the result, `owner` and `grant` say who has won the VIP's election. The field `held` is separate: it says that
+/// the address is assigned to an interface here, so that the kernel may get its traffic.
 fn plan_vip(
     view: &View,
     own_id: Symbol,
@@ -75,17 +75,19 @@ fn plan_vip(
     assigned_to: impl Iterator<Item = u32>,
 ) -> Vip {
     let config = &view.config;
-    let record = config.vips.get(address);
+    let settings = config.vips.get(address);
     let mut vip = Vip {
-        // On a guarded VIP, traffic that matches no frontend reaches the kernel only if it is a reply.
-        guarded: record.is_some_and(|record| record.guarded),
-        egress: record.is_some_and(|record| record.egress),
+        // A guarded VIP drops the traffic to ports that it does not serve, except for replies.
+        guarded: settings.is_some_and(|settings| settings.guarded),
+        // Pods use the VIP as the source address of their outgoing connections.
+        egress: settings.is_some_and(|settings| settings.egress),
         has_virtual_mac: config.vips.macvlan(address).is_some(),
         ..Vip::default()
     };
 
     // This host's role in the VIP's election decides the owner.
-    let role = view.standings.get(address);
+    let roles_by_vip = &view.standings;
+    let role = roles_by_vip.get(address);
     match role {
         Some(VipRole::Owner { epoch }) if can_own(view, address) => {
             vip.grant = Some(Grant { epoch: *epoch });
@@ -97,12 +99,12 @@ fn plan_vip(
     }
     let is_owner = vip.grant.is_some();
 
-    if let Some(record) = record
-        && record.is_routed()
+    if let Some(settings) = settings
+        && settings.is_routed()
     {
         vip.routed = true;
         // A routed VIP counts as held only on the device that is planned for it.
-        let device_name = routes::device_to_assign(view, address, record, is_owner);
+        let device_name = routes::device_to_assign(view, address, settings, is_owner);
         vip.held = device_name.is_some_and(|name| includes_device(view, assigned_to, name));
     } else {
         vip.held = holds_link_vip(view, address, is_owner, role, assigned_to);
@@ -127,19 +129,21 @@ fn holds_link_vip(
     role: Option<&VipRole>,
     mut assigned_to: impl Iterator<Item = u32>,
 ) -> bool {
-    // At the owner, the address counts on any interface.
+    // The owner may use the address whichever interface has it.
     if is_owner {
         return assigned_to.next().is_some();
     }
 
-    // A former owner may keep the address for now, but it counts only on the VIP's own interface.
+    // Any other host may use it only as a former owner, which `role` helps to tell, and only if the VIP's own interface
+    // still has it.
     if !keeps_address(view, address, role) {
         return false;
     }
     main_link(view, address).is_some_and(|link| assigned_to.any(|index| index == link.index))
 }
 
-/// Whether this host is eligible for a VIP, and has its interface.
+/// Whether this host is able to act as a VIP's owner: it is eligible, and has the VIP's interface. A VIP with its own
+/// MAC address also needs its macvlan to be up.
 fn can_own(view: &View, address: &IpAddr) -> bool {
     let config = &view.config;
     if let Some(macvlan) = config.vips.macvlan(address)
@@ -148,12 +152,15 @@ fn can_own(view: &View, address: &IpAddr) -> bool {
         return false;
     }
 
-    config.may_own(address) && config.interface_of(address).is_some()
+    let matches_node_selector = config.may_own(address);
+    matches_node_selector && config.interface_of(address).is_some()
 }
 
-/// Whether a VIP stays assigned to this host although the host does not own it. That is so for its last owner while
-/// there is no new one: if the Lease election is configured to keep addresses, or until the election first names an
-/// owner.
+/// Whether a VIP may stay assigned to this host although the host does not own it. The caller checks that the host
+/// still has the address, which shows that it was the last owner.
+///
+/// It may stay in two cases. Either the VIP has no owner, and the Lease election is configured to keep addresses. Or
+/// the election has not named an owner yet.
 fn keeps_address(view: &View, address: &IpAddr, role: Option<&VipRole>) -> bool {
     // The last owner keeps the address, for local processes and clients with stale ARP caches. That is safe only with
     // the kernel fence (`fenced`), which stops the host from announcing a VIP that it does not own.
@@ -191,12 +198,14 @@ pub(super) fn main_link<'a>(view: &'a View, vip: &IpAddr) -> Option<&'a Link> {
     view.links.get(view.config.interface_of(vip)?)
 }
 
-/// The interfaces besides its main one on which a VIP's owner answers for it, each with its name.
+/// Yields the name and state of each additional interface on which the owner answers for `vip`. The VIP's main
+/// interface is not included.
 pub(super) fn other_links<'a>(
     view: &'a View,
     vip: &IpAddr,
 ) -> impl Iterator<Item = (&'a String, &'a Link)> {
-    view.config.reach_of(vip).interfaces.iter().filter_map(|name| view.links.get_key_value(name))
+    let extra_interfaces = &view.config.reach_of(vip).interfaces;
+    extra_interfaces.iter().filter_map(|name| view.links.get_key_value(name))
 }
 
 /// All local addresses with their interface indices.

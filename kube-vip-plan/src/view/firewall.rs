@@ -136,6 +136,7 @@ impl Region {
 }
 
 impl Selector {
+    /// Yields the ranges of addresses, ports and protocols (regions) from all of the rule's tests of the destination.
     fn regions(&self) -> impl Iterator<Item = &Region> {
         self.destinations.iter().flat_map(|regions| regions.iter())
     }
@@ -156,10 +157,12 @@ impl Selector {
         self.ports().next().is_some()
     }
 
-    /// Like [`Rule::matches`], for either IP version.
+    /// Whether `destination` passes all of the rule's tests of the destination, regardless of the rule's IP version.
+    ///
+    /// Each test lists alternatives, called regions: ranges of addresses, ports and protocols. One of them must match.
     pub fn matches(&self, destination: &TransportAddr) -> bool {
-        let mut lists = self.destinations.iter();
-        lists.all(|regions| regions.iter().any(|region| region.contains(destination)))
+        let mut tests = self.destinations.iter();
+        tests.all(|regions| regions.iter().any(|region| region.contains(destination)))
     }
 
     pub fn has_verdict(&self) -> bool {
@@ -181,7 +184,8 @@ impl Rule {
         self.has_family_of(destination.0) && self.selector.matches(destination)
     }
 
-    /// Whether it sees the VIP if netfilter translates the packet.
+    /// Whether this rule tests a packet's destination as it was before netfilter's NAT, when it was still the VIP. That
+    /// is so if the rule runs before NAT, or reads conntrack's original destination.
     pub fn sees_vip(&self) -> bool {
         self.position.stage == Stage::BeforeNat || self.selector.reads_original
     }
@@ -206,9 +210,10 @@ impl Rule {
         selects_clients && is_in_forward_chain && !is_skipped
     }
 
-    /// Whether this rule drops every forwarded packet that reaches it, and follows kube-proxy's rule that accepts
-    /// packets with its mark.
+    /// Whether this rule limits forwarding to the packets that have kube-proxy's mark. It does if it drops everything,
+    /// and comes after kube-proxy's rule that accepts marked packets.
     pub fn closes_forwarding(&self) -> bool {
+        // A shortcut is an earlier rule that lets some packets skip this one.
         let follows_proxy_rule = self.position.shortcut == Some(Shortcut::ProxyMark);
         let chain_gets_all_packets = !self.position.is_conditional;
         let denies_all = self.selector.action == Action::Deny && !self.selector.is_conditional;
@@ -220,8 +225,8 @@ impl Rule {
 struct DropsInput(bool);
 
 impl View {
-    /// Whether an input chain of the host's firewall may drop packets to any of the host's ports. This is also observed
-    /// on hosts outside Kubernetes.
+    /// Whether an input chain of the host's firewall may drop packets to any of the host's ports. The agent records
+    /// this outside Kubernetes too.
     pub fn drops_input(&self) -> bool {
         self.config.features.data.get::<DropsInput>() == Some(&DropsInput(true))
     }
@@ -230,32 +235,35 @@ impl View {
     /// because that would copy the configuration.
     pub fn set_drops_input(&mut self, drops_input: bool) {
         if drops_input != self.drops_input() {
-            self.set_observation(DropsInput(drops_input));
+            self.store_by_type(DropsInput(drops_input));
         }
     }
 
+    /// The global setting for whether the eBPF programs or netfilter translate packets.
     pub fn datapath(&self) -> Datapath {
-        self.config.features.data.get().copied().unwrap_or_default()
+        self.config.features.data.get::<Datapath>().copied().unwrap_or_default()
     }
 
     pub fn set_datapath(&mut self, datapath: Datapath) {
         if datapath != self.datapath() {
-            self.set_observation(datapath);
+            self.store_by_type(datapath);
         }
     }
 
     pub fn firewall(&self) -> Option<&Arc<Firewall>> {
-        self.config.features.data.get()
+        self.config.features.data.get::<Arc<Firewall>>()
     }
 
-    /// Records the host's firewall rules. A firewall without rules or a read error is not stored, except to clear an
-    /// earlier one, because storing copies the configuration.
+    /// Records the host's firewall rules.
+    ///
+    /// They are stored in the shared configuration, which must be copied for that. So a firewall that has neither rules
+    /// nor an error is skipped, unless it must clear an earlier one.
     pub fn set_firewall(&mut self, firewall: &Arc<Firewall>) {
         let matters = !firewall.rules.is_empty() || firewall.error.is_some();
         if matters {
-            self.set_observation(Arc::clone(firewall));
+            self.store_by_type(Arc::clone(firewall));
         } else if self.firewall().is_some() {
-            self.set_observation(Arc::<Firewall>::default());
+            self.store_by_type(Arc::<Firewall>::default());
         }
     }
 }

@@ -97,6 +97,7 @@ impl View {
             health: BTreeMap::new(),
             // The cluster has no verdict on the backends' health.
             unready: None,
+            // The hash seed from the shared secret is not known yet.
             secret: None,
             // This host has no role in any election: neither in a VIP's, nor in that of the main Lease.
             standings: VipRoles::default(),
@@ -106,13 +107,15 @@ impl View {
             dhcp_interfaces: BTreeSet::new(),
             egress_pods: Arc::default(),
             egress_ports: Arc::default(),
+            // The kernel does not yet block the VIPs that this host does not own.
             fenced: false,
+            // This host has not learned its peers yet.
             converged: false,
             // This host is not known to be partitioned from its peers.
             cut_off: false,
             has_service_proxy: false,
             drained: false,
-            // Only the nftables data plane records the state of IP forwarding. `None` stands for eBPF.
+            // The data plane is taken to be eBPF. Only the nftables fallback sets this, to the state of IP forwarding.
             forwards: None,
         }
     }
@@ -146,6 +149,7 @@ impl View {
 
     /// Whether this host's data plane is the eBPF programs.
     pub(crate) fn uses_ebpf(&self) -> bool {
+        // Only the nftables data plane records the state of IP forwarding.
         self.forwards.is_none()
     }
 
@@ -213,23 +217,28 @@ impl Check {
     /// The text that identifies this health check on all hosts, so that they can compare their results. It does not
     /// depend on timers or CA settings.
     pub fn question(&self) -> String {
-        let Some(test) = self.how.test() else { return self.target() };
+        let settings = &self.how;
+        let Some(test) = settings.test() else { return self.describe_target() };
 
-        // A custom test of the response may be long, and may hold a password, so only its hash is included.
+        // A custom test of the response may be long, and may hold a password, so only its hash is included. `seed`
+        // serves as the hash function.
         let digest = crate::plan::seed(format!("{test:?}").as_bytes()) as u32;
-        format!("{} #{digest:08x}", self.target())
+        format!("{} #{digest:08x}", self.describe_target())
     }
 
+    /// Whether the check is configured to send its request as HTTP/1.0.
     #[doc(hidden)]
     pub fn is_http_1_0(&self) -> bool {
-        self.how.options.as_ref().is_some_and(|options| options.is_http_1_0)
+        let settings = &self.how;
+        settings.options.as_ref().is_some_and(|options| options.is_http_1_0)
     }
 
     /// Describes what is probed and which responses pass, such as `tcp://10.0.0.1:80` or
     /// `http://10.0.0.1:80/healthz of example.com for 200-399`.
-    fn target(&self) -> String {
+    fn describe_target(&self) -> String {
         let address = self.address();
-        match &self.how.probe {
+        let settings = &self.how;
+        match &settings.probe {
             config::Probe::Tcp => format!("tcp://{address}"),
             config::Probe::Http(HttpProbe { path, host, status, tls }) => {
                 let scheme = if tls.is_some() { "https" } else { "http" };
@@ -244,12 +253,14 @@ impl Check {
 
 impl std::fmt::Display for Check {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let has_custom_test = self.how.test().is_some();
+        // A custom test, such as a database login, goes beyond the basic TCP or HTTP probe.
+        let settings = &self.how;
+        let has_custom_test = settings.test().is_some();
         if has_custom_test {
             return write!(f, "the check of {}", self.address());
         }
 
-        match &self.how.probe {
+        match &settings.probe {
             config::Probe::Tcp => write!(f, "connecting to {}", self.address()),
             config::Probe::Http(HttpProbe { path, tls, .. }) => {
                 let scheme = if tls.is_some() { "https" } else { "http" };
@@ -283,7 +294,8 @@ impl Health {
 
     /// Whether the backend gets no connections because its first check has not finished.
     pub fn is_pending(&self) -> bool {
-        !self.up && !self.sure && self.error.is_none()
+        let has_enough_results = self.sure;
+        !self.up && !has_enough_results && self.error.is_none()
     }
 
     /// The initial state of a backend that is trusted until it fails.
@@ -422,7 +434,9 @@ const AGENT_TIMEOUT_SECS: u32 = 30;
 impl ProbeReply {
     /// Whether there is an agent that keeps the data plane up to date.
     pub fn has_agent(&self) -> bool {
-        self.age <= AGENT_TIMEOUT_SECS && !self.stale
+        let seconds_since_agent_ran = self.age;
+        // `stale` makes a peer count as having no agent, however recently that has run.
+        seconds_since_agent_ran <= AGENT_TIMEOUT_SECS && !self.stale
     }
 }
 
@@ -435,7 +449,7 @@ impl Probe {
         };
 
         // `hash` is the version of the peer's hash function, and `digest` identifies its hash seed. `narrow` means that
-        // full-sized packets are lost.
+        // full-sized packets are lost, and `served` is the set of the peer's VIPs.
         left.version == right.version
             && left.hash == right.hash
             && left.digest == right.digest

@@ -45,7 +45,8 @@ impl Served {
         bytes
     }
 
-    /// Decodes the wire format.
+    /// Decodes the set of VIPs from a peer's message. Each four big-endian bytes are the hash of one VIP, or 0 for an
+    /// empty slot.
     pub fn read(bytes: &[u8; LENGTH]) -> Self {
         let (words, _) = bytes.as_chunks::<4>();
         let mut slots = [0; MAX_VIPS];

@@ -15,16 +15,17 @@ struct RedirectsPods(bool);
 struct ExpectsServices(bool);
 
 impl View {
-    /// Whether this node will balance new Services, instead of leaving them all to the proxy.
+    /// Whether this node expects to balance new Services itself, instead of leaving them all to the service proxy, such
+    /// as kube-proxy.
     pub(crate) fn expects_services(&self) -> bool {
-        self.config.features.data.get() == Some(&ExpectsServices(true))
+        self.config.features.data.get::<ExpectsServices>() == Some(&ExpectsServices(true))
     }
 
     /// Records whether this node will balance new Services itself, instead of leaving them all to the service proxy.
     #[doc(hidden)]
     pub fn set_expects_services(&mut self, expects: bool) {
         if expects != self.expects_services() {
-            self.set_observation(ExpectsServices(expects));
+            self.store_by_type(ExpectsServices(expects));
         }
     }
 
@@ -36,19 +37,20 @@ impl View {
     /// Records the ports that must be left to the service proxy, because their firewall rules work only with its NAT.
     pub fn set_proxy_ports(&mut self, ports: &ProxyPorts) {
         if ports != self.proxy_ports() {
-            self.set_observation(ports.clone());
+            self.store_by_type(ports.clone());
         }
     }
 
-    /// Whether Pods are balanced at their sockets even where a service proxy runs.
+    /// Whether the connections that local Pods make to a VIP are redirected to a backend at the socket, even where a
+    /// service proxy runs.
     pub fn redirects_pods(&self) -> bool {
-        self.config.features.data.get() == Some(&RedirectsPods(true))
+        self.config.features.data.get::<RedirectsPods>() == Some(&RedirectsPods(true))
     }
 
     /// Records whether the Pods' connections are balanced at their sockets even where a service proxy runs.
     pub fn set_redirects_pods(&mut self, redirects: bool) {
         if redirects != self.redirects_pods() {
-            self.set_observation(RedirectsPods(redirects));
+            self.store_by_type(RedirectsPods(redirects));
         }
     }
 }

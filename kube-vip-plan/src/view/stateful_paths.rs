@@ -44,7 +44,7 @@ impl View {
         }
 
         if untested != *self.untested_peers() {
-            self.set_observation(UntestedPeers(untested));
+            self.store_by_type(UntestedPeers(untested));
         }
     }
 
@@ -66,7 +66,7 @@ impl View {
     #[doc(hidden)]
     pub fn set_stateful_paths(&mut self, paths: &StatefulPaths) {
         if paths != self.stateful_paths() {
-            self.set_observation(paths.clone());
+            self.store_by_type(paths.clone());
         }
     }
 }

@@ -101,6 +101,8 @@ impl SilentHost {
         matches!(self.silence, Silence::Brief | Silence::Prolonged)
     }
 
+    /// Whether this peer's eBPF programs were answering probes before it fell silent. `self.probes` has the results
+    /// from that time.
     pub fn had_data_plane(&self) -> bool {
         self.probes.values().any(|probe| matches!(probe, Probe::Answered(_)))
     }
@@ -109,53 +111,57 @@ impl SilentHost {
 impl View {
     pub fn silent_hosts(&self) -> &SilentHosts {
         static NONE: SilentHosts = SilentHosts::new();
-        self.config.features.data.get().unwrap_or(&NONE)
+        self.config.features.data.get::<SilentHosts>().unwrap_or(&NONE)
     }
 
     /// Records the peers that have stopped answering probes.
     pub fn set_silent_hosts(&mut self, hosts: SilentHosts) {
         if hosts != *self.silent_hosts() {
-            self.set_observation(hosts);
+            self.store_by_type(hosts);
         }
     }
 
+    /// The links on which this host or a peer has stopped receiving.
     #[doc(hidden)]
     pub fn dead_links(&self) -> &DeadLinks {
         static NONE: DeadLinks = DeadLinks { own: BTreeSet::new(), peers: BTreeMap::new() };
-        self.config.features.data.get().unwrap_or(&NONE)
+        self.config.features.data.get::<DeadLinks>().unwrap_or(&NONE)
     }
 
     /// Records the links on which this host or a peer has stopped receiving.
     #[doc(hidden)]
     pub fn set_dead_links(&mut self, links: DeadLinks) {
         if links != *self.dead_links() {
-            self.set_observation(links);
+            self.store_by_type(links);
         }
     }
 
     pub fn outdated_ports(&self) -> &OutdatedPorts {
         static NONE: OutdatedPorts = OutdatedPorts::new();
-        self.config.features.data.get().unwrap_or(&NONE)
+        self.config.features.data.get::<OutdatedPorts>().unwrap_or(&NONE)
     }
 
     /// Records, for each peer whose agent is down, the Service ports whose changes its data plane has missed.
     pub fn set_outdated_ports(&mut self, ports: OutdatedPorts) {
         if ports != *self.outdated_ports() {
-            self.set_observation(ports);
+            self.store_by_type(ports);
         }
     }
 
+    /// For each UDP port, the peers that have lost its sessions: their agent is down, and all Pods that they still
+    /// forward to are gone.
     #[doc(hidden)]
     pub fn lost_sessions(&self) -> &LostSessions {
         static NONE: LostSessions = LostSessions::new();
-        self.config.features.data.get().unwrap_or(&NONE)
+        self.config.features.data.get::<LostSessions>().unwrap_or(&NONE)
     }
 
-    /// Records, for each UDP port, the peers without an agent whose data plane knows only Pods that are gone.
+    /// Records, for each UDP port, the peers that have lost its sessions. Such a peer's agent is down, and all Pods
+    /// that its data plane still forwards to are gone.
     #[doc(hidden)]
     pub fn set_lost_sessions(&mut self, sessions: LostSessions) {
         if sessions != *self.lost_sessions() {
-            self.set_observation(sessions);
+            self.store_by_type(sessions);
         }
     }
 
@@ -163,29 +169,31 @@ impl View {
     #[doc(hidden)]
     pub fn peers_ahead(&self) -> &BTreeMap<String, Lead> {
         static NONE: PeersAhead = PeersAhead(BTreeMap::new());
-        let PeersAhead(peers) = self.config.features.data.get().unwrap_or(&NONE);
+        let PeersAhead(peers) = self.config.features.data.get::<PeersAhead>().unwrap_or(&NONE);
         peers
     }
 
-    /// Records the peers that know of Pods which this host has missed.
+    /// Records the peers that have applied endpoint changes which this host has missed, as during a partition. Each has
+    /// a [`Lead`], which says how much this host knows of that peer's connections.
     #[doc(hidden)]
     pub fn set_peers_ahead(&mut self, peers: BTreeMap<String, Lead>) {
         if peers != *self.peers_ahead() {
-            self.set_observation(PeersAhead(peers));
+            self.store_by_type(PeersAhead(peers));
         }
     }
 
     /// The VIPs that this host has owned last, and whose owner the election has yet to name.
     pub fn inherited_addresses(&self) -> &BTreeSet<IpAddr> {
         static NONE: InheritedAddresses = InheritedAddresses(BTreeSet::new());
-        let InheritedAddresses(addresses) = self.config.features.data.get().unwrap_or(&NONE);
+        let InheritedAddresses(addresses) =
+            self.config.features.data.get::<InheritedAddresses>().unwrap_or(&NONE);
         addresses
     }
 
     /// Records the VIPs that this host has owned last, and whose next owner the election has yet to name.
     pub fn set_inherited_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
         if addresses != *self.inherited_addresses() {
-            self.set_observation(InheritedAddresses(addresses));
+            self.store_by_type(InheritedAddresses(addresses));
         }
     }
 
@@ -193,20 +201,25 @@ impl View {
     #[doc(hidden)]
     pub fn departed_vips(&self) -> &BTreeSet<IpAddr> {
         static NONE: DepartedVips = DepartedVips(BTreeSet::new());
-        let DepartedVips(addresses) = self.config.features.data.get().unwrap_or(&NONE);
+        let DepartedVips(addresses) =
+            self.config.features.data.get::<DepartedVips>().unwrap_or(&NONE);
         addresses
     }
 
+    /// Records the addresses that have left the configuration, but that another agent still answers for.
     #[doc(hidden)]
     pub fn set_departed_vips(&mut self, addresses: BTreeSet<IpAddr>) {
         if addresses != *self.departed_vips() {
-            self.set_observation(DepartedVips(addresses));
+            self.store_by_type(DepartedVips(addresses));
         }
     }
 
-    /// Stores a value in the configuration's feature data, where it replaces any other of its type. This copies the
-    /// configuration if that is shared.
-    pub(super) fn set_observation(&mut self, value: impl FeatureValue + Default + Eq) {
+    /// Stores something that the agent has observed, and replaces any earlier value of the same type.
+    ///
+    /// Observations are kept in the configuration's map of feature data, because a new field of [`View`] would break
+    /// users' struct literals. Storing one copies the configuration if that is shared, so callers skip unchanged
+    /// values.
+    pub(super) fn store_by_type(&mut self, value: impl FeatureValue + Default + Eq) {
         let config = Arc::make_mut(&mut self.config);
         Arc::make_mut(&mut config.features).data.set(value);
     }

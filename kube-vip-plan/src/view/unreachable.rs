@@ -28,7 +28,7 @@ impl View {
     pub fn set_unreachable(&mut self, checks: &BTreeSet<Check>) {
         // Storing the set clones the whole configuration, so it is skipped unless a load balancer needs the set.
         if self.config.load_balancers.iter().any(|balancer| balancer.all_down == AllDown::Local) {
-            self.set_observation(UnreachableBackends(Some(checks.clone())));
+            self.store_by_type(UnreachableBackends(Some(checks.clone())));
         }
     }
 }

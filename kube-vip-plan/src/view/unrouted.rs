@@ -31,7 +31,7 @@ impl View {
         }
 
         if networks != self.unrouted_networks() {
-            self.set_observation(UnroutedNetworks(networks.into()));
+            self.store_by_type(UnroutedNetworks(networks.into()));
         }
     }
 }

@@ -69,7 +69,7 @@ impl DeliveryPolicy {
     /// Collects the settings and firewall rules that decide whether the eBPF programs or netfilter translate a
     /// frontend's packets on this host.
     pub fn of(view: &View) -> Self {
-        // Without the eBPF programs, or without a way to netfilter, there is nothing to choose.
+        // There is a choice only if the eBPF programs run, and are able to hand packets to netfilter.
         if view.uses_nftables() || !can_hand_to_netfilter(view) {
             return Self::default();
         }
@@ -82,6 +82,7 @@ impl DeliveryPolicy {
         if let Some(firewall) = view.firewall() {
             policy.firewall = Arc::clone(firewall);
             policy.has_kube_proxy = has_kube_proxy(view, firewall);
+            // These are needed only to tell which firewall rules a backend's packets meet.
             policy.own_addresses.clone_from(&view.config.local_peer.addresses);
         }
         policy
@@ -108,12 +109,14 @@ impl DeliveryPolicy {
         }
     }
 
-    /// Whether kube-proxy could take the frontend, and the user has not chosen a path for it.
+    /// Whether kube-proxy runs on this node, and the frontend is a Service's whose datapath is `auto`. That means that
+    /// the user has not chosen between eBPF and netfilter.
     pub fn is_automatic_beside_proxy(&self, frontend: &Frontend) -> bool {
         self.has_kube_proxy && self.is_automatic_for_service(frontend)
     }
 
-    /// Whether the frontend is a Service's, and the user has not chosen a path for it.
+    /// Whether the frontend is a Service's, and its datapath is `auto`: the user has not chosen between eBPF and
+    /// netfilter.
     pub fn is_automatic_for_service(&self, frontend: &Frontend) -> bool {
         let (datapath, _) = self.requested_datapath(frontend);
         service_name(frontend).is_some() && datapath == Datapath::Auto
@@ -133,11 +136,11 @@ impl DeliveryPolicy {
             .any(|rule| translations.iter().any(|translation| translation.rule_bans_clients(rule)))
     }
 
-    /// Whether the rule restricts the clients of a backend, but only on the fast path.
+    /// Whether `rule` restricts who may reach a backend, and has that effect only if the eBPF programs translate the
+    /// frontend's packets (the fast path). With netfilter's NAT, the packets would miss the rule.
     pub fn needs_fast_path(&self, rule: &Rule, port: &TransportAddr, frontend: &Frontend) -> bool {
-        self.translations(port, frontend)
-            .iter()
-            .any(|translation| translation.rule_restricts_backend(rule))
+        let nats_to_backends = self.translations(port, frontend);
+        nats_to_backends.iter().any(|translation| translation.rule_restricts_backend(rule))
     }
 
     /// Whether the frontend has a backend in this host's own network namespace, such as a `hostNetwork` Pod or the API
@@ -156,6 +159,8 @@ impl DeliveryPolicy {
         }
     }
 
+    /// Whether the firewall drops all forwarded packets of the VIP's IP version that lack kube-proxy's packet mark. A
+    /// rule that "closes forwarding" drops everything that kube-proxy's chain has not accepted.
     fn forwards_only_marked(&self, (vip, ..): &TransportAddr) -> bool {
         self.firewall.rules.iter().any(|rule| rule.has_family_of(*vip) && rule.closes_forwarding())
     }
@@ -163,14 +168,14 @@ impl DeliveryPolicy {
     /// Chooses whether the eBPF programs or netfilter translate a frontend's packets, so that the host's firewall rules
     /// keep their effect. The eBPF programs are the default.
     fn choose_by_firewall(&self, port: &TransportAddr, frontend: &Frontend) -> Delivery {
-        // A Service needs netfilter only for rules that were written for kube-proxy, which shows them the VIP. Without
+        // A Service needs netfilter only for rules that expect to see its VIP, as they do under kube-proxy. Without
         // kube-proxy, there are no such rules.
         let is_service = service_name(frontend).is_some();
         if is_service && !self.has_kube_proxy {
             return Delivery::default();
         }
-        // If the rules are unknown, give a Service's packets the same way as under kube-proxy. The control plane's
-        // packets never take that way.
+        // If the rules are unknown, send a Service's packets through netfilter, as kube-proxy does. This fallback does
+        // not apply to the control plane.
         if is_service && let Some(error) = &self.firewall.error {
             return Delivery::through_netfilter(format!("the firewall cannot be read: {error}"));
         }
@@ -201,7 +206,8 @@ impl DeliveryPolicy {
             addresses.push(first_remote);
         }
 
-        // The control plane's backends are API servers, which always run in their host's network namespace.
+        // A frontend without a Service is taken to be the control plane's. Its backends are API servers, which always
+        // run in their host's network namespace.
         let is_control_plane = service_name(frontend).is_none();
         let mut translations = Vec::new();
         for address in addresses {

@@ -26,23 +26,26 @@ struct RuleSearch<'a> {
 ///
 /// On the fast path, all rules see the backend's address. With netfilter, the rules before NAT see the VIP.
 pub(super) fn choose(rules: &[Rule], translations: &[Translation], is_service: bool) -> Delivery {
-    // Each search describes the first rule of one kind. A frontend rule matches only the VIP, and a backend rule only
-    // takes effect on the backend's address. A proxy mark rule drops forwarded packets without kube-proxy's mark.
+    // Each search describes the first rule of one kind, if there is one.
     let search = RuleSearch { rules, translations };
+    // This kind matches the VIP, but not the backend.
     let frontend_rule = search.describe_frontend_rule();
+    // This kind tests whether netfilter has translated the connection, as `ct status dnat accept` does.
     let nat_status_rule = search.describe_nat_status_rule();
+    // This kind restricts the backend's clients, and works only on the fast path.
     let backend_rule = search.describe_backend_rule();
+    // This kind drops the forwarded packets that lack kube-proxy's mark.
     let proxy_mark_rule = search.describe_proxy_mark_rule();
-    // This flag makes kube-vip set that mark. It stays off if there is a backend rule, which marked packets could skip.
-    let forwards_only_marked = proxy_mark_rule.is_some() && backend_rule.is_none();
+    // kube-vip sets that mark to get past such a rule, unless marked packets could skip a backend rule too.
+    let must_set_mark = proxy_mark_rule.is_some() && backend_rule.is_none();
 
     // netfilter cannot translate packets that conntrack ignores.
     if let Some(reason) = search.describe_notrack_rule() {
         return Delivery::fast(reason);
     }
 
-    // A rule that admits all translated connections must not open the control plane to all clients. Such a rule is
-    // harmless under the Go version of kube-vip, which does not translate the control plane's VIP.
+    // If netfilter translated the control plane's VIP, a rule that admits all translated connections would open the API
+    // server to every client. The Go version of kube-vip never translates that VIP, so such rules may exist.
     if !is_service && let Some(reason) = nat_status_rule {
         return Delivery::fast(reason);
     }
@@ -61,7 +64,9 @@ pub(super) fn choose(rules: &[Rule], translations: &[Translation], is_service: b
         .or(proxy_mark_rule)
         .or_else(|| search.describe_destination_rule());
     match rule_needing_netfilter {
-        Some(reason) => Delivery { forwards_only_marked, ..Delivery::through_netfilter(reason) },
+        Some(reason) => {
+            Delivery { forwards_only_marked: must_set_mark, ..Delivery::through_netfilter(reason) }
+        }
         None => Delivery::default(),
     }
 }
@@ -92,9 +97,10 @@ impl RuleSearch<'_> {
         self.describe_first_match(Translation::rule_disables_conntrack, effect)
     }
 
+    /// Describes the first firewall rule whose result may differ between the VIP and a backend's address.
     fn describe_destination_rule(&self) -> Option<String> {
         let effect = "tests the destination before NAT";
-        self.describe_first_match(Translation::rule_may_tell_vip_from_backend, effect)
+        self.describe_first_match(Translation::rule_may_distinguish_vip_from_backend, effect)
     }
 
     /// Finds the first firewall rule of the VIP's IP family for which `matches` holds with any translation. Returns a
@@ -126,24 +132,26 @@ impl Translation {
     }
 
     /// Whether the rule was written for the frontend: it tests the destination before NAT, and matches the frontend's
-    /// address and port but not the backend's. On the fast path it would never match.
+    /// address and port but not the backend's. Such a rule never matches if the eBPF programs translate the packet,
+    /// because they do so before the firewall sees it.
     fn rule_targets_frontend(&self, rule: &Rule) -> bool {
-        rule.sees_vip() && rule.matches(&self.frontend) && !rule.matches(&self.backend)
+        let tests_destination_before_nat = rule.sees_vip();
+        tests_destination_before_nat && rule.matches(&self.frontend) && !rule.matches(&self.backend)
     }
 
     /// Whether the firewall rule may give another result for the VIP than for the backend's address. It sees the VIP if
     /// netfilter translates the packet, and the backend's address if the eBPF programs do.
-    fn rule_may_tell_vip_from_backend(&self, rule: &Rule) -> bool {
+    fn rule_may_distinguish_vip_from_backend(&self, rule: &Rule) -> bool {
         // A rule that runs after NAT never sees the VIP, unless it reads conntrack's original destination.
         if !rule.sees_vip() {
             return false;
         }
 
-        // A test that could not be parsed is assumed to tell them apart. But it may just test for "any address of this
-        // host" (`may_mean_host`). If the backend has such an address, that test matches the VIP and the backend alike.
+        // A test that could not be parsed is assumed to distinguish them. The exception is one that may mean "any
+        // address of this host": that matches both the VIP and a backend in the host's network namespace.
         let is_unparsed = rule.selector.is_opaque;
-        let applies_to_backend = self.is_backend_on_host && rule.selector.may_mean_host;
-        if is_unparsed && !applies_to_backend {
+        let may_match_both = self.is_backend_on_host && rule.selector.may_mean_host;
+        if is_unparsed && !may_match_both {
             return true;
         }
         rule.matches(&self.frontend) != rule.matches(&self.backend)
@@ -153,8 +161,11 @@ impl Translation {
         rule.selector.reads_nat_status && self.traverses_hook_after_nat(rule)
     }
 
+    /// Whether the rule drops this translation's packets unless they have kube-proxy's packet mark.
     fn rule_drops_unmarked(&self, rule: &Rule) -> bool {
-        rule.closes_forwarding() && !self.is_backend_on_host
+        let forwards_only_marked = rule.closes_forwarding();
+        // Packets for the host's own network namespace are not forwarded, so they never meet the rule.
+        forwards_only_marked && !self.is_backend_on_host
     }
 
     /// Whether the firewall rule exempts the frontend's address or port from connection tracking (`notrack`).
@@ -167,8 +178,8 @@ impl Translation {
         is_notrack && names_destination && rule.matches(&self.frontend)
     }
 
-    /// Whether the rule restricts who may reach the backend's own address, and would lose that effect if netfilter
-    /// translated the packets instead of the eBPF programs. Each helper tests both conditions.
+    /// Whether the rule restricts who may reach the backend's own address, and works only if the eBPF programs
+    /// translate the packets. If netfilter did, they would miss the rule.
     pub(super) fn rule_restricts_backend(&self, rule: &Rule) -> bool {
         if !rule.selector.has_verdict() || !rule.matches(&self.backend) {
             return false;
@@ -181,31 +192,33 @@ impl Translation {
         }
     }
 
-    /// Whether a rule that runs before NAT and matches the backend is meant for that backend's clients. If netfilter
-    /// translated their packets, the rule would see the VIP instead, and miss them.
+    /// Whether a rule is meant for a backend's clients, but would miss them if netfilter translated their packets. The
+    /// caller has checked that the rule runs before NAT, and that it matches the backend.
     fn rule_restricts_backend_before_nat(&self, rule: &Rule) -> bool {
         let selector = &rule.selector;
-        // A rule for a whole Pod network is meant for direct connections to Pods, not for a Service's clients.
+        // A rule for a whole Pod network is meant for direct connections to Pods. It is taken to be for a Service's
+        // clients only if it also names a port or certain sources, or if the backend is the host itself.
         let is_specific =
             self.is_backend_on_host || selector.names_port() || selector.sources == Sources::Listed;
+        // With netfilter, the rule would see the VIP instead. That makes no difference if it matches the VIP too.
         is_specific && selector.names_address() && !rule.matches(&self.frontend)
     }
 
     /// Whether a rule restricts a backend's clients, but would be skipped if netfilter translated their packets. The
     /// caller has checked that the rule does not run before NAT, and that it matches the backend.
     fn rule_restricts_backend_after_nat(&self, rule: &Rule) -> bool {
-        // A `shortcut` is an earlier rule that accepts all connections that netfilter has translated.
-        let follows_accept_rule =
-            rule.position.shortcut.is_some() && self.traverses_hook_after_nat(rule);
+        // The rule is skipped if an earlier one accepts all connections that netfilter has translated.
+        let has_earlier_accept_rule = rule.position.shortcut.is_some();
+        let would_be_skipped = has_earlier_accept_rule && self.traverses_hook_after_nat(rule);
 
-        // A rule restricts a port if it closes the port, or applies only to certain sources. `bans_clients` covers a
-        // rule that denies certain sources on any port.
         let selector = &rule.selector;
-        let restricts_port = selector.names_port()
-            && (selector.sources != Sources::All || selector.action == Action::Deny);
-        let restricts_clients = selector.bans_clients() || restricts_port;
+        let denies = selector.action == Action::Deny;
+        let tests_source = selector.sources != Sources::All;
+        let restricts_port = selector.names_port() && (tests_source || denies);
+        let denies_certain_sources = selector.bans_clients();
+        let restricts_clients = denies_certain_sources || restricts_port;
         // Only a rule that names the backend's address is clearly meant for its clients.
-        follows_accept_rule && selector.names_address() && restricts_clients
+        would_be_skipped && selector.names_address() && restricts_clients
     }
 
     /// Whether the rule is at a netfilter hook that the packet traverses after destination NAT, on its way to the

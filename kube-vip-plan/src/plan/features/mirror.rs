@@ -9,14 +9,15 @@ use crate::view::View;
 pub(super) struct Planner;
 
 impl Feature for Planner {
+    /// Plans traffic mirroring, which copies the packets of one interface to another.
     fn plan(&self, view: &View, desired: &mut Desired) {
-        desired.dataplane.mirror = find_interfaces(view);
+        desired.dataplane.mirror = find_source_and_target(view);
     }
 }
 
 /// Looks up the indices of the source and target interfaces of traffic mirroring. Returns `None` if mirroring is off,
 /// or either interface is missing.
-fn find_interfaces(view: &View) -> Option<device::Mirror> {
+fn find_source_and_target(view: &View) -> Option<device::Mirror> {
     let names = view.config.mirror.as_ref()?;
     let source = uplinks::find_link(view, &names.source)?;
     let target = uplinks::find_link(view, &names.target)?;

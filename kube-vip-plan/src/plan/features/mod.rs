@@ -55,7 +55,8 @@ pub struct Inputs<'a> {
 }
 
 pub(super) trait Feature {
-    /// Whether [`Self::configure`] is to get this Service, if only to warn of an invalid annotation.
+    /// Whether the Service asks for this feature, and so is passed to [`Self::configure`]. A request counts even if its
+    /// annotation is invalid, so that the feature can warn of that.
     fn is_requested(&self, _: &Service) -> bool {
         false
     }
@@ -65,7 +66,8 @@ pub(super) trait Feature {
         false
     }
 
-    /// Services, by name, that exist only to have their addresses admitted, probed and elected.
+    /// Returns made-up Services, each with its name, for addresses that the feature needs as VIPs although no real
+    /// Service has them. Those addresses then get an owner like any other.
     fn placeholders(&self, _: Inputs<'_>) -> Vec<(String, Service)> {
         Vec::new()
     }
@@ -84,12 +86,13 @@ pub(super) trait Feature {
 
     fn extend_status(&self, _: &View, _: &config::Service, _: &mut Extras) {}
 
-    /// The annotations to set or remove with a status.
+    /// The annotations to write to a Service together with its status. A value of `None` removes the annotation.
     fn annotations(&self, _: &Status) -> Vec<(&'static str, Option<String>)> {
         Vec::new()
     }
 
-    /// The Services whose status must be planned again; `None` if all addresses must.
+    /// The Services whose status must be planned again, because this feature's inputs differ between the two views.
+    /// `None` asks for a full plan instead.
     fn changed_services<'a>(&self, _old: &'a View, _new: &'a View) -> Option<Vec<&'a Name>> {
         Some(Vec::new())
     }
@@ -108,6 +111,8 @@ pub fn needs_no_port(service: &Service) -> bool {
     ALL.iter().any(|feature| feature.needs_no_port(service))
 }
 
+/// Returns the made-up Services of all features, each with its name. A feature uses them for addresses that it needs as
+/// VIPs although no real Service has them.
 pub fn placeholders(inputs: Inputs<'_>) -> impl Iterator<Item = (String, Service)> {
     ALL.iter().flat_map(move |feature| feature.placeholders(inputs))
 }

@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use crate::plan::reply_devices::is_pod_bridge;
 use crate::view::View;
 
-/// The interface indices of the Pod bridges on which the kernel's `ICMPv6` redirects must be dropped, because they
-/// would cut a Pod off from its client.
+/// Returns the interface indices of the Pod bridges on which the kernel's `ICMPv6` redirects must be dropped.
 ///
-/// Such a redirect arises only for an IPv6 connection that passes from the eBPF programs to the service proxy.
+/// Such a redirect wrongly tells a Pod that its client is on the bridge, so that the Pod's replies are lost. The kernel
+/// sends one only if an IPv6 connection starts in the eBPF programs, and later passes through the service proxy.
 pub fn plan(view: &View) -> BTreeSet<u32> {
-    let serves_ipv6 = view.config.limits.ipv6;
-    if !view.uses_ebpf() || !view.has_service_proxy || !serves_ipv6 {
+    let is_ipv6_enabled = view.config.limits.ipv6;
+    if !view.uses_ebpf() || !view.has_service_proxy || !is_ipv6_enabled {
         return BTreeSet::new();
     }
 

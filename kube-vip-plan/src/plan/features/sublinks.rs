@@ -143,13 +143,15 @@ fn overlaps_node_network(view: &View, subnet: &IpNet) -> bool {
 /// Whether this host must run the DHCP client. The owner of the client's address runs it. While no other host owns that
 /// address, the holder of the client's Kubernetes Lease does.
 fn must_run_client(view: &View, client: &DhcpClient) -> bool {
-    let role = client.address.and_then(|address| view.standings.get(&address));
+    let roles_by_vip = &view.standings;
+    let role = client.address.and_then(|address| roles_by_vip.get(&address));
     let local_id = &view.config.local_peer.id;
     match role {
         Some(VipRole::Owner { .. }) => true,
         Some(VipRole::Follower { owner: Some(owner) }) if owner.as_str() != local_id.as_str() => {
             false
         }
+        // No other host is known to own the address: it has no owner, or this host is named but is not acting as one.
         _ => view.held_leases.contains(&client.lease),
     }
 }

@@ -95,14 +95,14 @@ impl Feature for Planner {
                 continue;
             }
 
-            let (lease, warning) = port_forward_duration(service);
+            let (lease_duration, warning) = port_forward_duration(service);
             if let Some(warning) = warning {
                 warn(config, name, warning);
             }
 
             // This is the gateway's address that the Service's status has published so far.
             let gateway_address = self.external_address(service);
-            let request = config::Upnp { lease, published: gateway_address };
+            let request = config::Upnp { lease: lease_duration, published: gateway_address };
             Arc::make_mut(&mut config.network).upnp.insert(name.clone(), request);
 
             // After a failover, the status also supplies the forwarded ports, until this host has asked the gateway.
@@ -111,6 +111,7 @@ impl Feature for Planner {
             }
         }
 
+        // `data` holds one value of each type, so this replaces the stored `PortForwards`.
         Arc::make_mut(&mut config.features).data.set(forwards);
     }
 
@@ -140,6 +141,7 @@ impl Feature for Planner {
     /// Nothing is published while either is missing.
     fn extend_status(&self, view: &View, service: &config::Service, extras: &mut Extras) {
         let Some(upnp) = view.config.network.upnp.get(&service.name) else { return };
+        // The gateway's external address is an IPv4 address, so it can lead only to an IPv4 VIP.
         if !service.vips.iter().any(IpAddr::is_ipv4) {
             return;
         }
@@ -150,9 +152,11 @@ impl Feature for Planner {
             ports.retain(|port| forwarded.contains(port));
         }
 
-        // Until the gateway has been asked, the address that the status already has is kept.
-        let gateway_answer = view.external_addresses.get(&service.name).copied();
-        let address = gateway_answer.unwrap_or(upnp.published);
+        // There is no entry until the gateway has been asked, and the address in the status is kept meanwhile. An entry
+        // of `None` means that the gateway has given no address.
+        let address_in_status = upnp.published;
+        let address =
+            view.external_addresses.get(&service.name).copied().unwrap_or(address_in_status);
         extras.external = match address {
             Some(address) if !ports.is_empty() => Some((address, ports)),
             _ => None,
@@ -247,7 +251,8 @@ fn is_served_here(view: &View, vips: &Vips, vip: &IpAddr) -> bool {
     let is_owner = planned.grant.is_some();
     let is_on_interface = planned.held;
 
-    // Among very many VIPs, the eBPF programs serve some that are never assigned to an interface.
+    // The VIP must be on its interface, unless it is left off on purpose. Among very many VIPs, the eBPF programs serve
+    // some without that.
     is_owner && (is_on_interface || is_unassigned(view, vip))
 }
 

@@ -162,6 +162,7 @@ fn plan_owned_tunnel(
         epoch,
         device: owned_tunnel_link(view, &vip).map(|(_, link)| TunnelDevice::of(link)),
         has_address,
+        // This includes the VIP's own ports.
         backends: destinations,
         local: local_pods,
     }
@@ -171,10 +172,10 @@ fn plan_owned_tunnel(
 fn balancers_at(view: &View, vip: IpAddr) -> impl Iterator<Item = &LoadBalancer> {
     let config = &view.config;
     let of_services = ports_at(&view.ports, vip).map(|(_, balancer)| balancer.as_ref());
-    let configured = config
-        .load_balancers
-        .iter()
-        .filter(move |balancer| balancer.on(&config.vips).any(|address| *address == vip));
+    let configured = config.load_balancers.iter().filter(move |balancer| {
+        let mut balancer_vips = balancer.on(&config.vips);
+        balancer_vips.any(|address| *address == vip)
+    });
 
     of_services.chain(configured)
 }
@@ -187,21 +188,22 @@ pub fn stranded_services(view: &View, plan: &WireGuardPlan) -> BTreeMap<Name, St
     let mut errors = BTreeMap::new();
     for tunnel in plan.owned.values() {
         for (_, balancer) in ports_at(&view.ports, tunnel.config.vip.addr()) {
-            // `shared_address` returns the error message, if another Service has the same VIP.
             if is_stranded(view, balancer)
                 && let Some(name) = service_name(view, balancer)
-                && let Some(error) = shared_address(&view.config, name)
+                && let Some(shared_vip_message) = shared_address(&view.config, name)
             {
-                errors.insert(name.clone(), error);
+                errors.insert(name.clone(), shared_vip_message);
             }
         }
     }
     errors
 }
 
-/// Whether a Service port has `externalTrafficPolicy: Local`, and Pods on other nodes only.
+/// Whether a Service port has `externalTrafficPolicy: Local`, and Pods on other nodes only. A local Pod counts even if
+/// it is not ready, whereas at least one remote Pod must be able to serve.
 fn is_stranded(view: &View, balancer: &LoadBalancer) -> bool {
-    nat::preserves_client_ip(balancer)
+    let has_policy_local = nat::preserves_client_ip(balancer);
+    has_policy_local
         && !balancer.backends.iter().any(|pod| view.is_local_pod(pod))
         && balancer.serving_endpoints().next().is_some()
 }

@@ -99,8 +99,8 @@ fn unconditional_reason(
         .or_else(|| unenforced_forward_rule(topology, balancer, vip))
 }
 
-/// Describes a rule in this node's forward chains that filters the port's clients only if the service proxy forwards
-/// them.
+/// Describes a rule in this node's forward chains that filters the clients of `balancer`, but that the eBPF programs
+/// would bypass.
 ///
 /// That concerns a `hostNetwork` Pod on another node. The eBPF programs would send its packets past this node's forward
 /// chains, and at the Pod's node they are local input, which passes no forward chain either.
@@ -151,23 +151,28 @@ fn is_broken_by_calico(view: &View, balancer: &LoadBalancer) -> bool {
 /// Describes the firewall rule of this node that works only if the service proxy translates the port's packets. Returns
 /// `None` if there is no such rule, or if the proxy could not serve the port here.
 fn rule_needing_proxy<'a>(view: &'a View, balancer: &LoadBalancer, vip: IpAddr) -> Option<&'a str> {
-    let rule = view.proxy_ports().get(&(vip, balancer.port, balancer.protocol))?;
+    let rules_by_port = view.proxy_ports();
+    let rule = rules_by_port.get(&(vip, balancer.port, balancer.protocol))?;
 
-    // With policy Local, the proxy drops the packets on a node without a Pod.
+    // With `externalTrafficPolicy: Local`, the proxy drops the packets on a node without a Pod.
     let has_pod = balancer.serving_endpoints().any(|pod| view.is_local_pod(pod));
-    let can_serve = has_pod || !nat::preserves_client_ip(balancer);
+    let has_policy_local = nat::preserves_client_ip(balancer);
+    let can_serve = has_pod || !has_policy_local;
     (view.has_service_proxy && can_serve).then_some(rule)
 }
 
-/// Prepares a frontend to be balanced by this host if some of its Pods are on a dead node, to which the service proxy
-/// would keep sending connections. Returns false, and leaves the frontend unchanged, if that is needless or impossible.
+/// Keeps a frontend from being left to the service proxy if some of its Pods are on a dead node. The proxy would go on
+/// sending them connections, whereas the frontend has no path to them.
+///
+/// Returns false, and leaves the frontend unchanged, if that is needless or impossible.
 fn try_balance_without_dead_nodes(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
     frontend: &mut Frontend,
 ) -> bool {
     let view = topology.view;
-    // "Silent" hosts have stopped answering probes. If all have, the fault is probably this host's own.
+    // "Silent" hosts have stopped answering probes, and count as dead here once that has lasted a while. If all are
+    // silent, the fault is probably this host's own.
     let is_cut_off = view.silent_hosts().len() == view.config.remote_peers.len();
     if is_cut_off || view.silent_hosts().is_empty() {
         return false;
@@ -263,10 +268,11 @@ fn has_direct_path(backend: &Backend) -> bool {
 }
 
 /// The names of all paths to the peers whose eBPF programs are gone: each peer's id, which names its default path, and
-/// the names of its alternate paths. Segments of unknown connections must not be offered to such a peer.
+/// the names of its alternate paths. A host passes a TCP segment of an unknown connection on to peers that may know it.
+/// It must skip these peers, which would reset the connection.
 ///
 /// A peer that has merely stopped answering is not included, because its connections may outlast a partition.
-pub(in crate::plan) fn paths_to_stopped_peers(
+pub(in crate::plan) fn paths_to_peers_without_programs(
     view: &View,
     alternate_paths: &BTreeMap<String, AlternatePath>,
 ) -> BTreeSet<String> {
@@ -319,12 +325,12 @@ fn missing_path_reason(
 
     for (address, pod) in ready_pods.filter(|(_, pod)| !has_direct_path(pod)) {
         let address = address.ip();
-        // This node took forwarded packets until it stopped answering probes. The proxy cannot reach it either.
+        // The Pod's node took forwarded packets until it stopped answering probes. The proxy cannot reach it either.
         if is_on_silent_peer(topology, balancer, address, pod) {
             continue;
         }
-        // This node does not even answer ARP. If any other Pod has a direct path, it is better served from here than by
-        // the proxy, which would keep using the offline node.
+        // The Pod's node does not even answer ARP. If any other Pod has a direct path, it is better served from here
+        // than by the proxy, which would keep using the offline node.
         if has_direct_pod && is_offline(topology.view, address, pod) {
             continue;
         }
@@ -361,21 +367,22 @@ fn missing_path_cause(
 /// Whether a backend is on a peer that took forwarded packets until it stopped answering. The service proxy could not
 /// reach that peer either.
 ///
-/// A peer that has rebooted does not count: its kernel answers again, so the proxy can reach it.
+/// A peer that has rebooted does not count. Its eBPF programs are still silent, but its kernel answers, so the proxy
+/// can reach it.
 fn is_on_silent_peer(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
-    address: IpAddr,
+    backend_address: IpAddr,
     backend: &Backend,
 ) -> bool {
-    let peer = silent_hosts::formerly_usable_peer(topology, balancer, backend, address);
+    let peer = silent_hosts::formerly_usable_peer(topology, balancer, backend, backend_address);
     peer.is_some_and(|(_, silence)| silence != Silence::Rebooted)
 }
 
-/// Whether a backend's host does not even answer ARP or neighbour discovery. The proxy would keep sending it
-/// connections until Kubernetes notices.
-fn is_offline(view: &View, address: IpAddr, backend: &Backend) -> bool {
-    let Some(node) = node_of(view, backend) else { return view.is_unresolved(&address) };
+/// Whether a backend's host does not even answer ARP or neighbour discovery. The service proxy would keep sending it
+/// connections until Kubernetes notices. If the backend is on no known node, its own address is judged instead.
+fn is_offline(view: &View, backend_address: IpAddr, backend: &Backend) -> bool {
+    let Some(node) = node_of(view, backend) else { return view.is_unresolved(&backend_address) };
 
     let mut hops = node.addresses.iter().filter_map(|address| view.hops.get(address));
     hops.all(|hop| matches!(hop, Hop::Unresolved { .. }))

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use kube_vip_base::{CowMap, reuse};
 
-pub(super) use self::delegation::paths_to_stopped_peers;
+pub(super) use self::delegation::paths_to_peers_without_programs;
 pub(super) use self::offline_nodes::OfflineNodes;
 use super::backend_paths::Topology;
 use super::changes::Changes;
@@ -73,7 +73,8 @@ pub(super) fn plan(
 fn has_valid_paths(last: &PreviousPlan<'_>, topology: &Topology<'_>) -> bool {
     last.view.has_service_proxy == topology.view.has_service_proxy
         && last.has_same_paths(topology)
-        && !last.has_vip_change_at_backend(topology)
+        // A backend has no path while its address is a VIP.
+        && !last.is_backend_address_among_changed_vips(topology)
 }
 
 /// Plans the frontends of Service ports. Unchanged ones keep their `Arc`.
@@ -108,16 +109,17 @@ impl PortPlanner<'_, '_> {
         balancer: &Arc<LoadBalancer>,
     ) -> Option<(TransportAddr, Arc<Frontend>)> {
         let (vip, ..) = *port;
-        // `lacks_frontend` means that the port is configured to have none, and is left to the service proxy.
+        // A port can be configured to have no frontend, and thus to be left to the service proxy for good.
         if !self.topology.vips.contains_key(&vip) || balancer.lacks_frontend() {
             return None;
         }
 
         let last_frontend = self.last.and_then(|last| last.frontend(port));
         // The last frontend needs no replanning if neither its Pods nor the forwarding paths to their nodes have
-        // changed. `last_with_valid_paths` is the last plan again, but `None` if those paths have changed.
+        // changed.
+        let last_if_paths_unchanged = self.last_with_valid_paths;
         let has_same_inputs =
-            self.last_with_valid_paths.is_some_and(|last| last.has_same_pods(port, balancer));
+            last_if_paths_unchanged.is_some_and(|last| last.has_same_pods(port, balancer));
         let frontend = match last_frontend {
             Some(last_frontend) if has_same_inputs => Arc::clone(last_frontend),
             _ => {
@@ -127,7 +129,8 @@ impl PortPlanner<'_, '_> {
             }
         };
 
-        // With nftables, a port without a frontend reaches the service proxy by itself.
+        // Planning can also leave a port to the service proxy for now, as when some Pod is out of reach. With nftables,
+        // that needs no frontend either.
         let is_left_to_service_proxy = frontend.delegated.is_some();
         if self.topology.view.uses_nftables() && is_left_to_service_proxy {
             return None;
@@ -181,8 +184,8 @@ fn add_ports_that_may_lose_frontend(
     old_frontends: &Frontends,
     ports: &mut BTreeSet<TransportAddr>,
 ) {
-    // A load balancer with options may have a TCP proxy, which takes its port over when no backend has a path. Any port
-    // could be such a load balancer's, so all are added.
+    // A user-space TCP proxy takes over its load balancer's port when no backend has a path. Such a proxy is among a
+    // load balancer's extra options. If any load balancer has those, all ports are added to be safe.
     let has_balancer_options = !config.features.host.balancers.is_empty();
     if has_balancer_options {
         ports.extend(old_frontends.keys());
@@ -191,7 +194,8 @@ fn add_ports_that_may_lose_frontend(
     // With `AllDown::Local`, a port has no frontend while all its backends are unreachable.
     for balancer in &config.load_balancers {
         if balancer.all_down == AllDown::Local {
-            ports.extend(balancer.on(&config.vips).map(|vip| frontend_key(balancer, *vip)));
+            let balancer_vips = balancer.on(&config.vips);
+            ports.extend(balancer_vips.map(|vip| frontend_key(balancer, *vip)));
         }
     }
 }
@@ -227,11 +231,10 @@ pub(super) fn ports_without_listener(
         }
 
         let options = config.options_of(&balancer.name);
-        // `on` yields the VIPs that serve this load balancer. `covers` says whether one of its TCP proxy's wildcard
-        // addresses includes a VIP.
         let balancer_vips = balancer.on(&config.vips);
         for vip in balancer_vips.filter(|vip| is_owned(vips, vip)) {
             let port = frontend_key(balancer, *vip);
+            // The TCP proxy listens at this VIP if it is bound to a wildcard address that covers it.
             let tcp_proxy_listens = options.covers(*vip);
             if !tcp_proxy_listens && !has_local_backend_on_same_port(frontends, &port) {
                 ports.insert(port);
@@ -294,10 +297,11 @@ fn add_host_frontends(
         frontends.insert(frontend_key(balancer, *address), Arc::new(frontend));
     }
 
-    // Then this host's further addresses. `topology.host_addresses` has the configured ones, which are done.
+    // Then the addresses that this host has on its uplinks, but that are not in the configuration.
+    let configured_addresses = &topology.host_addresses;
     let own_addresses = host_addresses(topology.view);
     for address in own_addresses {
-        let is_known_to_peers = topology.host_addresses.contains(&address);
+        let is_known_to_peers = configured_addresses.contains(&address);
         if !is_known_to_peers {
             let frontend = plan_local_only_frontend(topology, balancer, address);
             frontends.insert(frontend_key(balancer, address), Arc::new(frontend));
@@ -325,18 +329,18 @@ fn plan_local_only_frontend(
         frontend.backends.clear();
     } else {
         frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
-        // Whether all backends are down must be judged again among the remaining ones. The address is this host's own,
-        // which only matters for backends that are reached by NAT.
+        // Whether all backends are down must be judged again among the remaining ones.
         let owns_address = true;
         exclude_unhealthy(&mut frontend, balancer.all_down, owns_address);
     }
     frontend
 }
 
-/// Whether a configured load balancer must have no frontend at `address`, because of the addresses on which its TCP
-/// proxy listens. Either that proxy serves the port there, or nothing may.
+/// Whether the settings of a load balancer's user-space TCP proxy forbid a frontend at `address`. They do if the proxy
+/// takes over the port there, or if the port is limited to other addresses.
 fn is_ruled_out_by_tcp_proxy(view: &View, address: IpAddr, frontend: &Frontend) -> bool {
     let options = view.config.options_of(&frontend.name);
+    // `covers` tests whether the proxy listens on `0.0.0.0` or `::`, and thus on this address too.
     let proxy_listens_on_wildcard = options.covers(address);
     if proxy_listens_on_wildcard {
         // The proxy takes over if the data plane has no path to any backend.
@@ -420,9 +424,9 @@ fn frontend_with_pods(
 ) -> Frontend {
     let paths = topology.node_paths(balancer, vip);
     // If a Pod's path depends only on its node, the frontend holds just the balancer's list of Pods and a path per
-    // node. That saves planning a backend for each Pod. It takes a port with default settings, and no backend at a
+    // node. That saves planning a backend for each Pod. This requires default settings, and that no backend has a
     // host's address or a VIP.
-    let has_one_path_per_node = has_settings_for_node_paths(topology.view, balancer, vip)
+    let has_one_path_per_node = can_use_shared_node_paths(topology.view, balancer, vip)
         && backends_of_same_family(balancer, vip)
             .all(|backend| is_pod_on_known_node(topology, &paths, backend));
     if has_one_path_per_node {
@@ -445,15 +449,16 @@ fn frontend_with_pods(
     frontend
 }
 
-/// Whether the port can use the usual path to each node for all Pods there, so that its backends need not be planned
-/// one by one.
-fn has_settings_for_node_paths(view: &View, balancer: &LoadBalancer, vip: IpAddr) -> bool {
+/// Whether the port can reach each Pod over the default path to its node, which other ports use too. Its backends then
+/// need not be planned one by one.
+fn can_use_shared_node_paths(view: &View, balancer: &LoadBalancer, vip: IpAddr) -> bool {
     let has_default_settings = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
         && balancer.health_check.is_none()
         && view.config.wireguard.is_none()
         && !nat::uses_host_address_as_source(balancer);
 
-    // A peer whose agent is down and has missed a change of this port must be avoided, but only by this port.
+    // If a peer's agent is down and has missed a change of this port, the port must avoid that peer. Other ports need
+    // not, so the paths differ.
     let port = frontend_key(balancer, vip);
     let is_outdated_on_peer = view.outdated_ports().values().any(|ports| ports.contains(&port));
 
@@ -514,10 +519,11 @@ fn plan_backend(
     let Some(check) = checks::l4_check(&view.config, balancer, backend) else { return planned };
 
     planned.health = view.health.get(&check).cloned().map(Box::new);
-    // If the hosts vote on health, `unready` lists the checks that fail according to the cluster.
-    if let Some(down_for_cluster) = &view.unready {
-        // `question` formats the text that identifies a check in that set. Usually the set is empty, which saves that.
-        let is_up = down_for_cluster.is_empty() || !down_for_cluster.contains(&check.question());
+    // The hosts may vote on the backends' health.
+    let checks_failed_by_vote = &view.unready;
+    if let Some(failed_checks) = checks_failed_by_vote {
+        // `question` builds the check's key in that set. The test for an empty set avoids that work in the usual case.
+        let is_up = failed_checks.is_empty() || !failed_checks.contains(&check.question());
         // `agreed` holds the cluster's verdict: true means up.
         planned.agreed = Some(is_up);
     }
@@ -550,7 +556,8 @@ fn frontend_without_backends(
     let routed = topology.vips.get(&address).is_some_and(|vip| vip.routed)
         || config.is_also_anycast(&address);
 
-    // A reply to a routed VIP might come to any host, so NAT must then use this host's address as the source.
+    // A reply to a routed VIP might come to any host, so NAT must then use this host's address as the source. WireGuard
+    // is an exception, because only the owner has the VIP's tunnel.
     let replies_may_stray = routed && config.wireguard.is_none();
     let uses_host_address_for_nat = replies_may_stray || nat::uses_host_address_as_source(balancer);
 
@@ -565,6 +572,7 @@ fn frontend_without_backends(
         affinity: balancer.affinity,
         affinity_timeout: balancer.affinity_timeout,
         seed: topology.seed,
+        // The frontend listens on a host's own address, not on a VIP.
         host_address: !balancer.bind_to_vip,
         routed,
         from_node: uses_host_address_for_nat,

@@ -106,7 +106,8 @@ fn plan_takeover_frontend(
     let backends = backends_of_same_family(balancer, vip).map(|pod| {
         let path = match offline.offline_node_of(pod) {
             Some(node) => ForwardingPath::None(format!("its node {node} does not answer")),
-            // Like the proxy, masquerade for local Pods too, so that NetworkPolicies see the same source.
+            // This host's kernel routes and masquerades the packets. Like the proxy, it does so for local Pods too, so
+            // that NetworkPolicies see the same source.
             None => ForwardingPath::Kernel(view.config.local_peer.id.clone()),
         };
         (SocketAddr::new(pod.address, pod.port), Backend::new(pod.node, pod.weight, path))
@@ -114,7 +115,8 @@ fn plan_takeover_frontend(
 
     let mut frontend = frontend_without_backends(topology, balancer, vip);
     frontend.backends = backends.collect();
-    // Pods on nodes that have just stopped answering may keep their paths for a while.
+    // An offline node may come back if it has only just stopped answering. Its Pods then get a path again, to keep
+    // their open flows. New flows still go to the other Pods.
     silent_hosts::restore_paths(topology, balancer, vip, &mut frontend);
     frontend
 }

@@ -12,11 +12,13 @@ use crate::plan::backend_paths::Topology;
 use crate::plan::{ForwardingPath, Frontend, vips};
 use crate::view::View;
 
-/// The networks in which this node has an address that its Node object does not list, with their interfaces' indices.
+/// The subnets of this node's interfaces that contain none of the addresses in its Node object, each with its
+/// interface's index.
 pub(in crate::plan) fn find(view: &View) -> Vec<(u32, IpNet)> {
     let listed = &view.config.local_peer.addresses;
     let mut networks = Vec::new();
     for link in view.links.values() {
+        // Skip /32 and /128 addresses, and loopback and link-local ones.
         for network in link.addresses.iter().filter(|network| is_network(network)) {
             if !listed.iter().any(|address| network.contains(address)) {
                 networks.push((link.index, network.trunc()));

@@ -16,6 +16,7 @@ pub(super) struct DepartedVips {
 }
 
 impl DepartedVips {
+    /// Sets the addresses that have left the configuration, but that another agent still answers for.
     pub(super) fn set_claimed(&mut self, addresses: &BTreeSet<IpAddr>) {
         self.claimed.clone_from(addresses);
     }
@@ -23,11 +24,11 @@ impl DepartedVips {
     /// Puts a removed VIP back into `plan` while another agent still answers for it (`claimed`). Then remembers the
     /// plan's VIPs for the next call.
     ///
-    /// Another program on this host may have the address too. As long as it is a VIP that this host does not own, the
-    /// data plane keeps that program from answering.
+    /// Another program on this host may have the address too, and must not answer for it yet. The data plane blocks
+    /// such answers for any VIP that this host does not own.
     pub(super) fn add_to(&mut self, plan: &mut Cow<'_, DataPlane>) {
         for address in &self.claimed {
-            // Routed VIPs are never kept from answering (fenced), so they need not stay.
+            // That blocking (the fence) does not apply to routed VIPs, so they need not stay.
             let was_fenced = self.previous.get(address).is_some_and(|vip| !vip.routed);
             if was_fenced && !plan.vips.contains_key(address) {
                 let not_owned = Vip::default();

@@ -38,7 +38,7 @@ pub struct Retention {
     service_ports: ServicePorts,
     is_plain_host: bool,
     /// The frontends of the last result.
-    previous: Frontends,
+    previous_frontends: Frontends,
     removed_service_ports: RemovedPorts,
     retired_file_ports: RetiredPorts,
     replaced_pods: ReplacedPods,
@@ -69,11 +69,12 @@ impl Retention {
     /// Compares `service_ports` with those of the last call, and remembers the frontends of the ports that are gone.
     /// The next [`extend`](Self::extend) keeps them for their open connections.
     ///
-    /// `is_plain_host` is true outside Kubernetes.
+    /// `is_plain_host` is true outside Kubernetes. It is stored for `extend`, which only then keeps the ports that are
+    /// removed from the configuration file.
     pub fn observe(&mut self, service_ports: &ServicePorts, is_plain_host: bool, now: Instant) {
         for change in self.service_ports.changes(service_ports) {
             if change.new.is_none()
-                && let Some(frontend) = self.previous.get(change.key)
+                && let Some(frontend) = self.previous_frontends.get(change.key)
             {
                 self.removed_service_ports.insert(*change.key, frontend, now);
             }
@@ -89,8 +90,9 @@ impl Retention {
         self.departed_vips.set_claimed(addresses);
     }
 
-    /// Returns `desired` with the ports and VIPs added back that have left the plan but are still kept at `now`, for
-    /// the sake of their open connections. The second value lists what is kept but cannot be expressed in the plan.
+    /// Adds recently removed ports and VIPs back to `desired`, for the sake of their open connections. `maps` says
+    /// whether the eBPF maps have room for them. The second result lists what is kept but cannot be expressed in the
+    /// plan.
     ///
     /// Each call remembers the frontends that it returns, so that later calls can tell what has been removed.
     pub fn extend<'a>(
@@ -109,8 +111,8 @@ impl Retention {
 
         // A UDP port's local Pods are kept for a moment after Pods on another node have replaced them.
         let expired = self.replaced_pods.expire(now);
-        self.replaced_pods.track_changes(&self.previous, &plan, &self.service_ports, now);
-        self.previous = plan.frontends.clone();
+        self.replaced_pods.track_changes(&self.previous_frontends, &plan, &self.service_ports, now);
+        self.previous_frontends = plan.frontends.clone();
 
         let retained = Retained {
             retired_ports: self.retired_file_ports.ports(),

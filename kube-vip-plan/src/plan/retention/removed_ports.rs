@@ -46,7 +46,8 @@ impl RemovedPorts {
     /// Puts the frontends of the removed ports back into `plan`, after forgetting the ports that have returned or
     /// expired.
     pub(super) fn add_to(&mut self, plan: &mut Cow<'_, DataPlane>, now: Instant) {
-        self.removed.retain(|port, removed| removed.advance_and_keep(port, plan, now));
+        // `update_phase` returns whether the port must still be kept.
+        self.removed.retain(|port, removed| removed.update_phase(port, plan, now));
 
         for (port, removed) in &self.removed {
             plan.to_mut().frontends.insert(*port, Arc::clone(&removed.frontend));
@@ -67,12 +68,7 @@ impl RemovedPort {
     ///
     /// At first it serves as before. Then it drains: it keeps its open connections, but has no backends for new ones. A
     /// port that is back in `desired` is no longer kept.
-    fn advance_and_keep(
-        &mut self,
-        port: &TransportAddr,
-        desired: &DataPlane,
-        now: Instant,
-    ) -> bool {
+    fn update_phase(&mut self, port: &TransportAddr, desired: &DataPlane, now: Instant) -> bool {
         if desired.frontends.contains_key(port) {
             return false;
         }
@@ -94,9 +90,10 @@ impl RemovedPort {
     fn start_draining(&mut self, vip: &Vip) {
         let frontend = Arc::make_mut(&mut self.frontend);
         frontend.replace_backends(BTreeMap::new());
-        // Without backends, the port should behave like a closed one. Some VIPs are configured to drop traffic to
-        // closed ports instead of refusing it (`guarded`). The flag `silent` makes a frontend do the same.
-        frontend.silent = vip.guarded;
+        // The port must now behave like the VIP's closed ports. A `silent` frontend drops new connections instead of
+        // refusing them.
+        let drops_on_closed_ports = vip.guarded;
+        frontend.silent = drops_on_closed_ports;
 
         self.is_draining = true;
         // The deadline was the time of removal plus `SERVING_TIME`. It becomes that time plus `DRAINING_TIME`.

@@ -47,11 +47,11 @@ impl ReplacedPods {
         }
     }
 
-    /// Records the local Pods that a UDP port has just lost, if its backends are now all on other hosts, and one of
-    /// those had none before.
+    /// Records the local Pods that a UDP port has just lost. That happens only if all its backends are now on other
+    /// hosts, and at least one of these hosts is new to the port.
     ///
-    /// Until that host has the new table too, it still forwards new flows here. The old Pods are kept for a moment to
-    /// serve those.
+    /// Until the new host has the new table too, it still forwards new flows here. The old Pods are kept for a moment
+    /// to serve those.
     fn record_replaced_pods(
         &mut self,
         port: TransportAddr,
@@ -99,10 +99,12 @@ impl ReplacedPods {
     }
 }
 
-/// The hosts of the reachable backends, named by their paths.
+/// The hosts of the frontend's reachable backends. Each is identified by the name of the path to it, which for this
+/// host and for a peer's default path is the host's id.
 fn backend_hosts(frontend: &Frontend) -> BTreeSet<String> {
     let mut hosts = BTreeSet::new();
-    for backend in frontend.served_by().values() {
+    let backends = frontend.served_by();
+    for backend in backends.values() {
         if let Some(name) = backend.path_name() {
             hosts.insert(name.into_owned());
         }
@@ -113,8 +115,12 @@ fn backend_hosts(frontend: &Frontend) -> BTreeSet<String> {
 /// The backends on `host` that get new flows.
 fn serving_pods(frontend: &Frontend, host: &str) -> Vec<SocketAddr> {
     let mut pods = Vec::new();
-    for (address, backend) in frontend.served_by().iter() {
-        if backend.share() > 0 && backend.path_name().as_deref() == Some(host) {
+    let backends = frontend.served_by();
+    for (address, backend) in backends.iter() {
+        let gets_new_flows = backend.share() > 0;
+        // The default path to a host is named after that host.
+        let is_on_host = backend.path_name().as_deref() == Some(host);
+        if gets_new_flows && is_on_host {
             pods.push(*address);
         }
     }

@@ -23,7 +23,7 @@ struct RetiredPort {
     frontend: Arc<Frontend>,
     since: Instant,
     /// A host's own address leaves the plan with its last port.
-    host_address: Option<Vip>,
+    saved_address_entry: Option<Vip>,
 }
 
 impl RetiredPorts {
@@ -34,8 +34,10 @@ impl RetiredPorts {
 
         self.ports.retain(|port, retired| {
             let (address, ..) = port;
-            // A port on a host's own address has saved that address's entry, so it cannot lose it.
-            let has_address = retired.host_address.is_some() || desired.vips.contains_key(address);
+            // A port on a VIP needs that VIP to remain in the plan. A port on a host's own address does not depend on
+            // the plan.
+            let has_address =
+                retired.saved_address_entry.is_some() || desired.vips.contains_key(address);
             let is_expired =
                 desired.drain_timeout.is_some_and(|limit| now >= retired.since + limit);
             has_address && !is_expired && !desired.frontends.contains_key(port)
@@ -58,12 +60,13 @@ impl RetiredPorts {
             }
             let Some(frontend) = change.old else { continue };
 
-            // A host's own address leaves the plan with its last port, so its entry is saved too.
-            let host_address = self.last_plan.vips.get(address).filter(|vip| vip.host_address);
+            // A port can be on a host's own address instead of a VIP. `vips` lists that address only while it has
+            // ports, so save a copy of the entry.
+            let address_entry = self.last_plan.vips.get(address).filter(|vip| vip.host_address);
             let retired = RetiredPort {
                 frontend: Arc::clone(frontend),
                 since: now,
-                host_address: host_address.cloned(),
+                saved_address_entry: address_entry.cloned(),
             };
             self.ports.insert(*change.key, retired);
         }
@@ -81,16 +84,16 @@ impl RetiredPorts {
         extended.nat_ports = self.last_plan.nat_ports;
         for (port, retired) in &self.ports {
             let (address, port_number, _) = *port;
-            // `vips` also has entries for the hosts' own addresses. Such an entry leaves the plan with its last port,
-            // so restore the copy that was saved with the port.
-            if let Some(entry) = &retired.host_address
+            // `vips` lists a host's own address only while it has ports. If the entry is gone, restore the saved copy.
+            if let Some(entry) = &retired.saved_address_entry
                 && !extended.vips.contains_key(&address)
             {
                 extended.vips.insert(address, entry.clone());
             }
 
-            // If clients send to this host, their new connections go to its TCP stack, which refuses them unless a
-            // process listens. Otherwise this host still serves the connections that are forwarded to it.
+            // If this host receives the clients' packets directly, their new connections go to its TCP stack, which
+            // refuses them unless a process listens. Otherwise this host still serves the connections that are
+            // forwarded to it.
             let frontend = if receives_clients(extended, address) {
                 let socket_address = SocketAddr::new(address, port_number);
                 passing_to_tcp_stack(&retired.frontend, socket_address, &local_id)
@@ -115,9 +118,14 @@ impl RetiredPorts {
     }
 }
 
-/// Whether the clients of an address send to this host.
+/// Whether the clients' packets for `address` arrive at this host: it has the address on an interface, or has won its
+/// election.
 fn receives_clients(plan: &DataPlane, address: IpAddr) -> bool {
-    plan.vips.get(&address).is_some_and(|vip| vip.held || vip.grant.is_some())
+    plan.vips.get(&address).is_some_and(|vip| {
+        let is_on_interface = vip.held;
+        let is_owner = vip.grant.is_some();
+        is_on_interface || is_owner
+    })
 }
 
 /// A copy of the frontend that no longer balances new connections, but passes them unchanged to the host's TCP stack.
@@ -129,8 +137,7 @@ fn passing_to_tcp_stack(old: &Frontend, address: SocketAddr, local_id: &str) -> 
 
     Frontend {
         backends: BTreeMap::from([(address, tcp_stack)]),
-        // `delegated` holds the reason why the port is not balanced, for users. They know the eBPF programs as "the
-        // kernel".
+        // This is the reason that users see for an unbalanced port. "The kernel" refers to the eBPF programs here.
         delegated: Some("the kernel no longer balances this port".into()),
         affinity: Affinity::None,
         rate_limit: None,

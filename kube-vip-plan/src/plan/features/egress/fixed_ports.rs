@@ -44,18 +44,22 @@ impl FixedPorts {
     /// Whether source NAT preserves this UDP source `port` of a local `pod`. It does if the port is a Service port
     /// whose only backend is that Pod, or if it lies in a range whose replies arrive at this node.
     pub fn keeps(&self, pod: IpAddr, port: u16) -> bool {
-        let is_own_service_port = match self.listed.get(&port) {
+        let Self { listed: service_ports, kept: preserved_ranges, .. } = self;
+        let is_own_service_port = match service_ports.get(&port) {
+            // The Pod is on this node. The two cases differ only in whether eBPF or conntrack delivers its replies.
             Some(ListedPort::Balanced(backend) | ListedPort::Tracked(backend)) => *backend == pod,
             // A relayed port's backend is on another node.
             Some(ListedPort::Relayed(_)) | None => false,
         };
 
-        is_own_service_port || self.kept.iter().any(|&(first, last)| (first..=last).contains(&port))
+        is_own_service_port
+            || preserved_ranges.iter().any(|&(first, last)| (first..=last).contains(&port))
     }
 }
 
-/// Plans, for each egress VIP, the UDP source ports that source NAT preserves (its fixed ports). These are the port
-/// ranges whose replies arrive at this node, and the UDP ports of the VIP's Services that have a single backend.
+/// Plans, for each egress VIP, the UDP source ports that source NAT leaves unchanged. These "fixed" ports are of two
+/// kinds. `kept` has the port ranges whose replies arrive at this node. `listed` has the VIP's own Service ports, each
+/// with the path of its replies.
 pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPorts> {
     let egress_vips = desired.egress.relays.keys();
     let mut by_vip: BTreeMap<IpAddr, FixedPorts> =
@@ -68,6 +72,7 @@ pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPort
         for port in udp_ports.map(|service_port| service_port.port) {
             for vip in &egress.vips {
                 let fixed_ports = by_vip.entry(*vip).or_default();
+                // This is `None` unless the port has a single backend.
                 if let Some(reply_path) = reply_path_of_service_port(view, desired, *vip, port) {
                     fixed_ports.listed.insert(port, reply_path);
                 }
@@ -81,16 +86,16 @@ pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPort
 /// those ports of the VIP arrive here. The ranges are returned in `kept`.
 ///
 /// The nodes claim the VIP's ports in blocks of 256. A node gets the replies to its own blocks. The node with the
-/// lowest block, the holder, also gets those to the blocks that nobody has claimed.
+/// lowest block is the default node (`holder`), and also gets those to the blocks that nobody has claimed.
 fn plan_kept_ranges(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
     let Some(claims) = &view.egress_ports.claims else { return FixedPorts::default() };
     let own_id = &view.config.local_peer.id;
-    let holder_id = node_with_lowest_block(claims, vip);
+    let default_node_id = node_with_lowest_block(claims, vip);
     let mut blocks = claims.get(own_id).map(|claim| claim.blocks(vip)).unwrap_or_default();
 
-    // The holder does not use the unclaimed blocks if any node is reached through a tunnel. The eBPF programs tunnel
-    // replies by whole blocks, and these blocks also contain TCP ports that Services and hosts listen on.
-    if holder_id == Some(own_id) && !has_tunnelled_node(desired, vip) {
+    // The default node uses the unclaimed blocks only if no node is reached through a tunnel. The eBPF programs tunnel
+    // whole blocks, so they would also divert the TCP ports in them on which Services and hosts listen.
+    if default_node_id == Some(own_id) && !has_tunnelled_node(desired, vip) {
         let claimed: Blocks = claims.values().flat_map(|claim| claim.blocks(vip)).collect();
         let unclaimed = (0..=block(MAX_FIXED_PORT)).filter(|number| !claimed.contains(number));
         blocks.extend(unclaimed);
@@ -98,10 +103,11 @@ fn plan_kept_ranges(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts 
 
     // The ports on which the VIP serves clients are cut out of the ranges.
     let served_ports = &desired.egress.relays[vip].open_ports;
-    let remote_holder = view.config.remote_peers.iter().find(|peer| Some(&peer.id) == holder_id);
+    let remote_default_node =
+        view.config.remote_peers.iter().find(|peer| Some(&peer.id) == default_node_id);
     FixedPorts {
         kept: port_ranges(&blocks, served_ports),
-        holder: remote_holder.and_then(|peer| relay::on_link_address(view, peer, vip)),
+        holder: remote_default_node.and_then(|peer| relay::on_link_address(view, peer, vip)),
         // The caller adds the Services' own ports here.
         listed: BTreeMap::new(),
     }
@@ -164,8 +170,8 @@ fn push_ranges_around(ports: Range<u16>, excluded: &BTreeSet<u16>, ranges: &mut 
 /// Decides how replies reach a Pod that sends from its Service's own UDP port: through the eBPF load balancer
 /// (`Balanced`), through this node's conntrack (`Tracked`), or relayed to the Pod's node (`Relayed`).
 ///
-/// Returns `None` if the Pod cannot keep that source port. It must be the port's only backend, and listen on the same
-/// number.
+/// Returns `None` if the Pod cannot keep that source port, or if this node needs no entry for it. To keep the port, the
+/// Pod must be its only backend, and listen on the same number.
 fn reply_path_of_service_port(
     view: &View,
     desired: &Desired,
@@ -181,8 +187,8 @@ fn reply_path_of_service_port(
     let is_local = view.is_local_pod(pod);
     let is_balanced_by_ebpf = view.uses_ebpf() && balancer.forwarding != Forwarding::Bypass;
     if is_balanced_by_ebpf {
-        // The load balancer takes the replies to the Pod's node like any client's packets, so only that node needs an
-        // entry for the port.
+        // The load balancer forwards the replies to the Pod's node, as it does any client's packets. So the other nodes
+        // need no entry for the port.
         let can_keep_port = is_local && can_balance_replies(view, desired, balancer, vip, port);
         return can_keep_port.then_some(ListedPort::Balanced(pod.address));
     }

@@ -84,6 +84,7 @@ impl Feature for Planner {
         service.annotations.is_on("egress")
     }
 
+    /// A Service with egress needs its VIP as a source address, even if it lists no port to serve.
     fn needs_no_port(&self, service: &Service) -> bool {
         self.is_requested(service)
     }
@@ -107,12 +108,14 @@ impl Feature for Planner {
 }
 
 /// Plans egress, which lets the Pods of a Service make outgoing connections from its VIP. The plan has the source NAT
-/// rules of local Pods, the relaying of replies to other nodes, and the VIPs of which this node needs source ports.
+/// rules of local Pods, the relaying of replies to other nodes, and what this node needs in order to claim its share of
+/// each VIP's source ports (`demand`).
 fn plan(view: &View, vips: &Vips) -> EgressPlan {
     let config = &view.config;
     let services = &config.egress.services;
 
     let mut plan = EgressPlan::default();
+    // The claim tells the other nodes whether they can relay replies to this one through a tunnel.
     plan.demand.tunnels = relay::supports_tunnels(view);
     if services.is_empty() {
         return plan;
@@ -123,6 +126,7 @@ fn plan(view: &View, vips: &Vips) -> EgressPlan {
 
     let egress_vips = services.values().flat_map(|service| &service.vips);
     plan.relays = egress_vips.map(|vip| (*vip, relay::plan(view, vip))).collect();
+    // The source ports are divided among the nodes of the cluster.
     plan.demand.nodes = config.peers().map(|peer| peer.id.clone()).collect();
     plan.nat.cluster = cluster_networks(view);
 
@@ -146,8 +150,8 @@ impl EgressPlan {
 
             for vip in &service.vips {
                 // `internal` asks for source NAT towards destinations inside the cluster too. Only the VIP's owner can
-                // do that: its kernel would drop a packet that another node sent from the VIP, which is one of its own
-                // addresses.
+                // do that. Another node's packets might go to the owner, whose kernel drops packets that come from one
+                // of its own addresses.
                 let internal = service.internal && is_owned(vips, vip);
                 let rule =
                     Rule { name: name.clone(), service: Arc::clone(service), vip: *vip, internal };
@@ -263,8 +267,8 @@ fn pod_networks(view: &View) -> Vec<IpNet> {
 
 /// The destinations that count as inside the cluster: Pods, VIPs, Services and nodes.
 fn cluster_networks(view: &View) -> Vec<IpNet> {
-    /// The most VIPs to list, because each network becomes an nftables rule. A host with more than this does not assign
-    /// most of them to an interface.
+    /// The most VIPs to list, because each network becomes an nftables rule. It is also the number above which a host
+    /// stops assigning most VIPs to an interface.
     const MAX_VIPS: usize = 1024;
 
     let config = &view.config;

@@ -46,12 +46,12 @@ pub struct StrictPod {
 }
 
 impl Policy {
-    /// Plans the details that the egress rules need besides plain source NAT: the UDP source ports to preserve, the
-    /// firewall marks that route packets into WireGuard tunnels, and the interfaces and MAC addresses of the nodes to
-    /// which replies are relayed.
+    /// Plans the details that the egress rules need besides plain source NAT.
     pub fn of(view: &View, desired: &Desired) -> Self {
+        // The UDP source ports to preserve.
         let mut policy = Self { ports: fixed_ports::plan(view, desired), ..Self::default() };
 
+        // The firewall marks that route packets into WireGuard tunnels.
         let vips_of_local_pods = desired.egress.nat.blocks.keys();
         for vip in vips_of_local_pods {
             if let Some(tunnel) = view.config.features.tunnels.get(vip) {
@@ -59,13 +59,16 @@ impl Policy {
             }
         }
 
+        // The interfaces and MAC addresses of the nodes to which replies are relayed.
         policy.add_neighbours(view, desired);
         policy.add_macs(view);
         policy
     }
 
-    /// Records in `neighbours` the interface that leads to each node to which egress replies are relayed. Also records
-    /// in `devices` the names of the interfaces on which such replies can arrive: those same interfaces, and the VIPs'.
+    /// Records the interfaces that are used to relay egress replies between nodes.
+    ///
+    /// `neighbours` gets the outgoing interface for each node that receives replies from this one. `devices` gets the
+    /// names of the interfaces on which replies can arrive: those outgoing ones, and each VIP's own.
     fn add_neighbours(&mut self, view: &View, desired: &Desired) {
         let mut arrival_interfaces = BTreeSet::new();
         for (vip, relay) in &desired.egress.relays {
@@ -81,6 +84,7 @@ impl Policy {
         }
 
         for (name, link) in &view.links {
+            // No reply from another host arrives on the loopback, even if a VIP is assigned to it.
             if arrival_interfaces.contains(&link.index) && name != "lo" {
                 self.devices.insert(name.clone());
             }
@@ -100,8 +104,10 @@ impl Policy {
 }
 
 impl Strict {
-    /// Plans the rules for Services with `kube-vip.io/egress-strict`, which drop their Pods' outside connections unless
-    /// source NAT has translated them. `None` until the Pods are known; an earlier agent's rules stay until then.
+    /// Plans the rules for Services with `kube-vip.io/egress-strict`. A Pod of such a Service may connect to the
+    /// outside only from the VIP, so its untranslated connections are dropped.
+    ///
+    /// Returns `None` until the Pods are known. An earlier agent's rules stay until then.
     pub fn of(view: &View, desired: &Desired) -> Option<Self> {
         let features = &view.config.features;
         let mut strict = Self::default();
@@ -120,8 +126,8 @@ impl Strict {
 
         if !features.is_namespaced {
             // An agent that sees all namespaces knows every running Pod, so an unknown address in the Pod networks
-            // belongs to a new Pod. That Pod may belong to a strict Service. Connections from unknown addresses in the
-            // `held` networks are therefore dropped until their Pod is known.
+            // belongs to a new Pod. That Pod may belong to a strict Service. So its connections are held back (dropped)
+            // until the Pod is known.
             strict.held = IpNet::aggregate(&super::pod_networks(view));
         }
         // Destinations inside the cluster are always allowed.

@@ -63,19 +63,20 @@ pub(super) fn tunnelled_peers(
         }
     }
 
-    // Replies in protocols without ports, such as ESP, belong to no block. One peer may get a marker for them added to
-    // its blocks.
+    // Replies in protocols without ports, such as ESP, belong to no block. They are represented by the special block
+    // number `PORTLESS`, which at most one peer gets.
     for (vip, peers) in &mut by_vip {
         assign_portless_replies(view, vip, peers);
     }
     by_vip
 }
 
-/// Chooses the node that gets an egress VIP's replies in protocols without ports, such as ESP: the first of the
-/// `tunnelled` nodes that has Pods of the VIP. The marker [`PORTLESS`] is added to that node's port blocks.
+/// Chooses the node that gets an egress VIP's replies in protocols without ports, such as ESP, and adds the marker
+/// [`PORTLESS`] to its port blocks. `tunnelled` lists the nodes that are reached through a tunnel. The choice is the
+/// first of them whose Pods connect from the VIP.
 ///
-/// Such replies are normally copied to all nodes on the link. A tunnelled reply goes to one node only, and the nodes on
-/// the link get no copy. So no node is chosen unless every node with Pods of the VIP is tunnelled.
+/// No node is chosen if one that is not tunnelled has such Pods too. That node would lose its replies, because they are
+/// copied to the nodes on the link only if they are not sent into a tunnel.
 fn assign_portless_replies(view: &View, vip: &IpAddr, tunnelled: &mut [(String, Blocks)]) {
     let Some(claims) = &view.egress_ports.claims else { return };
 

@@ -20,8 +20,10 @@ const MAX_PER_NAMESPACE: usize = 256;
 /// Each entry of a list becomes a rule.
 const MAX_ENTRIES: usize = 256;
 
-/// Adds the egress settings of the `requested` Services to `config`. A Service's problems are added to its conditions
-/// (`troubles`). The number of such Services is limited, in all and per namespace, and the oldest ones take precedence.
+/// Adds the egress settings of the `requested` Services to `config`. Problems are added to a Service's conditions,
+/// which are stored in `troubles`.
+///
+/// Only a limited number of Services get egress, in all and per namespace. The oldest ones take precedence.
 ///
 /// A Service without an address is skipped, unless it has `kube-vip.io/egress-strict`: its Pods' outside connections
 /// must then be dropped.
@@ -39,7 +41,8 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
             continue;
         }
         let mut entry = config::Service::clone(entry);
-        // A Service that exists only for egress lists the discard port as a dummy, which may clash with another's.
+        // A Service that exists only for egress lists the discard port (9) as a dummy. It is no error if another
+        // Service on its VIP lists that port too.
         ignore_placeholder_port_conflict(service, &mut entry);
 
         let count_in_namespace = namespace_counts.entry(&name.namespace).or_default();
@@ -144,7 +147,8 @@ fn parse_or_report(
 /// Records that a Service has `kube-vip.io/egress-strict`, which drops its Pods' outside connections unless they come
 /// from the VIP.
 ///
-/// Returns a warning if the agent watches only one namespace, because a new Pod's first connections then escape.
+/// Returns a warning if the agent watches only one namespace. It then cannot block the Pods that it does not know,
+/// which may belong to other namespaces. So a new Pod's first connections escape.
 fn make_strict(
     config: &mut Config,
     name: &Name,
@@ -152,6 +156,7 @@ fn make_strict(
 ) -> Option<ServiceCondition> {
     let features = Arc::make_mut(&mut config.features);
     features.strict_egress.insert(name.clone());
+    // The planner needs this setting to decide whether to block unknown Pods.
     features.is_namespaced = settings.namespace.is_some();
     if !features.is_namespaced {
         return None;
@@ -176,11 +181,11 @@ fn limit_to_tunnels(
     let tunnel_networks: Vec<IpNet> =
         tunnels.iter().flat_map(|tunnel| &tunnel.allowed_ips).copied().collect();
     if egress.allowed.is_empty() {
-        // The Service names no destinations, so it gets the tunnels' networks. A default route is left out, because it
-        // often only serves to admit any client.
+        // The Service names no destinations, so it gets the tunnels' networks. A default route is left out: it is often
+        // listed just to let all clients in, not to send all traffic out.
         egress.allowed.extend(tunnel_networks.iter().filter(|network| !is_default_route(network)));
 
-        // It also gets each VIP's subnet, unless the VIP has a host prefix.
+        // It also gets each VIP's subnet. `is_network` excludes a /32 or /128, which has no other hosts.
         let vip_subnets = tunnels.iter().map(|tunnel| tunnel.vip.trunc());
         egress.allowed.extend(vip_subnets.filter(is_network));
     }
@@ -248,7 +253,9 @@ fn choose_source_vips(service: &Service, addresses: &[IpAddr]) -> Vec<IpAddr> {
     vips
 }
 
-/// Reads a flag for which Go kube-vip treats any non-empty value as true.
+/// Reads a boolean annotation. A value that is not a boolean counts as true unless it is empty.
+///
+/// Go kube-vip treats any non-empty value as true. Unlike there, `false` means false here.
 fn is_flag_set(service: &Service, key: &str) -> bool {
     let Some(text) = service.annotations.get(key) else { return false };
     boolean(text).unwrap_or(!text.trim().is_empty())
