@@ -19,14 +19,15 @@ pub(super) enum Arrival {
     Tunnel,
 }
 
-/// Returns the attempt number of a packet that a peer has forwarded. Peers keep that number in a reserved range of
-/// TTLs, the TTL mark. Returns `None` if the mark is absent or untrusted.
+/// Returns how often the packet was passed on since a peer first forwarded it, or `None` if no peer has sent it.
+///
+/// Peers encode this attempt number in a reserved range of TTLs.
 #[inline(always)]
 pub(super) fn attempt_if_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
     let attempt = mark::position(F::ttl(ip))?;
 
-    // A mark that allows no further forwarding (`LAST`) is trusted from any sender, which prevents loops. Only a host
-    // that gets the clients' own packets for this address must distrust it.
+    // A client's TTL can fall into that range by chance, so the sender must be a known peer. The exception is `LAST`,
+    // which forbids further forwarding. To prevent loops, a host that clients do not send to accepts it from anyone.
     let is_trusted = is_from_peer::<F>(ethernet, ip)
         || (attempt == mark::LAST && !receives_traffic_for::<F>(F::destination(ip)));
     is_trusted.then_some(attempt)
@@ -45,8 +46,8 @@ pub(super) fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool
         return false;
     }
 
-    // A client on the peer's host has the peer's MAC address too, and is recognised by the peer's IP address. A
-    // decapsulated frame has a pseudo MAC address instead, and always comes from the peer's data plane.
+    // A client on the peer's host has the peer's MAC address too, but it also has the peer's IP address. That test does
+    // not apply to a packet out of a tunnel, which decapsulation has given the pseudo MAC address `node::tunnelled`.
     F::source(ip) != F::node_address(node)
         || is_same_mac(&node::tunnelled(node_index).octets, &ethernet.src_addr)
 }

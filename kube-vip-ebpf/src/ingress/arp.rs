@@ -37,13 +37,14 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         return Action::Next;
     }
 
-    // While the agent is gone, other hosts may claim our VIPs. This call also updates the recorded state of the agent,
-    // so every packet makes it.
+    // While the agent is gone, other hosts may claim our VIPs. This call also records whether it is gone, so it runs
+    // for every ARP packet.
     let accepts_all_claims = abandoned::accepts_all_claims();
 
     // Any ARP packet with a VIP as sender address claims it: a reply, an announcement (RFC 5227 §1.1) or a request. The
     // map also has fixed host addresses. Only those with the flag `VIRTUAL` are VIPs.
     if let Some(vip) = maps::vip(&V4::address(arp.spa)).filter(|vip| vip.flags & VIRTUAL != 0) {
+        // ARP shares this check of the sender with IPv6 neighbour discovery.
         if accepts_all_claims || nd::may_claim(vip, arp.sha) {
             return Action::Next;
         }

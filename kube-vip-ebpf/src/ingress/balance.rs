@@ -40,8 +40,8 @@ pub(super) fn handle<F: Family>(
     count::frontend(ctx, frontend.id, bytes);
 
     let slot = select_slot::<F>(&frontend, ip, &ports);
-    // Peers count their attempts to forward a packet in a reserved range of TTLs, the TTL mark. `attempt` is `None`
-    // for a packet that comes directly from a client.
+    // A peer encodes in the TTL how often the packet was passed on. `attempt` is that count, or `None` for a packet
+    // that comes directly from a client.
     let attempt = match arrival {
         Arrival::Link => agent::attempt_if_from_peer::<F>(ethernet, ip),
         Arrival::Tunnel => mark::position(F::ttl(ip)),
@@ -50,15 +50,15 @@ pub(super) fn handle<F: Family>(
     // Hiding the value lets the verifier walk the following code once, and not once for each path above.
     let choice = BackendChoice::new(frontend.flags, slot, attempt).hidden_from_verifier();
     let is_handled_here = choice.is_handled_here();
-    // For forwarding, at the end: any TCP segment may have a NAT entry. Even a SYN must remove that of an earlier
-    // connection from the same port.
+    // This is used only if the packet is forwarded below. It includes a SYN, which must remove any NAT entry of an
+    // earlier connection from the same port.
     let may_have_nat_entry = transport.is_tcp();
 
     // The flow may have a record here if its slot is or was on this host. A recorded flow continues even if the
     // frontend has no backends left.
     if is_handled_here || choice.slot.was_here() {
         let is_mid_connection = transport.is_connection_oriented() && !transport.opens_connection;
-        if let Some(verdict) = deliver::established::<F>(ctx, ip, transport, bytes, choice) {
+        if let Some(verdict) = deliver::if_established::<F>(ctx, ip, transport, bytes, choice) {
             return verdict;
         }
 
@@ -75,8 +75,8 @@ pub(super) fn handle<F: Family>(
         }
     }
 
-    // If the slot has moved, a third host may have reported that it has this UDP session. The `resume` stage looks for
-    // such a report.
+    // If the slot has moved, a third host may have reported that it has this UDP session. The next stage looks for such
+    // a report.
     if choice.slot.has_history() && ports.protocol == protocol::UDP && maps::replicates_flows() {
         return Verdict::find_udp_session(choice);
     }

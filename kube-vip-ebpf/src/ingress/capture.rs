@@ -27,10 +27,10 @@ pub(super) fn arrival(packet: &mut Packet<'_, impl Hook>) {
     }
 }
 
-/// Sends the frame, as it arrived and as it was rewritten, to a running `kube-vip capture`. Unrelated frames
-/// (`Action::Next`) are left out.
+/// Copies the frame after rewriting, and sends it to a running `kube-vip capture`, together with the copy that was
+/// taken on arrival. Unrelated frames (`Action::Next`) are left out.
 #[inline(always)]
-pub(super) fn verdict(packet: &mut Packet<'_, impl Hook>, action: Action) {
+pub(super) fn finish(packet: &mut Packet<'_, impl Hook>, action: Action) {
     if action != Action::Next && is_on() {
         snapshot(packet, REWRITTEN);
         submit(packet, action as u64);
@@ -51,8 +51,9 @@ fn deadline() -> u64 {
 global!(fn snapshot[capture_copy, tc_capture_copy](packet, moment) { copy(packet, moment).is_some().into() });
 global!(fn submit[capture, tc_capture](packet, action) { send(packet.context(), action).is_some().into() });
 
+/// Returns this CPU's scratch buffer, in which the capture record of the current packet is built.
 #[inline(always)]
-fn draft() -> Option<&'static mut CapturedPacket> {
+fn scratch_record() -> Option<&'static mut CapturedPacket> {
     // SAFETY: the value is per-CPU, the program cannot be preempted by itself, and callers do not keep the reference.
     CAPTURE_DRAFT.get_ptr_mut(0).map(|draft| unsafe { &mut *draft })
 }
@@ -61,12 +62,12 @@ fn draft() -> Option<&'static mut CapturedPacket> {
 /// has incremented. `moment` says whether the frame has just [`ARRIVED`] or has been [`REWRITTEN`]. Switches capturing
 /// off once its deadline has passed.
 ///
-/// The result only serves `?`: it is also `None` if the frame is shorter than `SNAP_LENGTH` and was copied in full.
+/// Callers ignore the result. `None` need not be a failure: it also ends the copy of a short frame.
 #[inline(always)]
 fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
     // Comparing the lowest bit of each counter before and after shows which counters the packet has incremented.
     let parities = counter_parities()?;
-    let draft = draft()?;
+    let draft = scratch_record()?;
 
     let frame = if moment == ARRIVED {
         draft.time = boot_time();
@@ -111,12 +112,13 @@ fn counter_parities() -> Option<u64> {
 }
 
 /// Completes this CPU's draft of a capture record, and sends it to `kube-vip capture`, or counts it as lost if the ring
-/// buffer is full. If a filter pattern is set, the frame must contain it before or after rewriting.
+/// buffer is full. If a filter pattern is set, the frame must contain it before or after rewriting. Returns `None` if
+/// the draft cannot be looked up.
 #[inline(always)]
 fn send(ctx: impl Hook, action: u64) -> Option<()> {
-    // SAFETY: as in `deadline`.
+    // SAFETY: the pattern is one word, which user space replaces as a whole.
     let pattern = unsafe { (&raw const CAPTURE.pattern).read_volatile() };
-    let draft = draft()?;
+    let draft = scratch_record()?;
     draft.ifindex = ctx.ifindex();
     draft.action = action as u32;
 

@@ -25,8 +25,8 @@ const HOST_ADDRESS: u64 = 1 << 36;
 const HAS_SOURCE_RANGES: u64 = 1 << 37;
 
 impl BackendChoice {
-    /// Bundles the result of backend selection for later stages. `flags` are the frontend's, and `attempt` is the
-    /// number in a peer's TTL mark, or `None` for a packet that comes directly from a client.
+    /// Bundles the result of backend selection for later stages. `flags` are the frontend's. `attempt` counts how often
+    /// the packet was passed on since a peer first forwarded it, and is `None` if it comes directly from a client.
     #[inline(always)]
     pub(super) const fn new(flags: u32, slot: Slot, attempt: Option<u8>) -> Self {
         Self {
@@ -89,8 +89,8 @@ impl BackendChoice {
         self.is_from_peer() || self.slot.node() == THIS_NODE || !self.slot.is_some()
     }
 
-    /// Whether the connection may be on another host despite a local record: the slot has moved, or this is a
-    /// second-chance packet.
+    /// Whether the connection may be on another host, even if this one has a record of it. That is so if its slot in
+    /// the Maglev table has named other hosts before, or if a peer has already looked for the connection in vain.
     #[inline(always)]
     pub(super) const fn may_be_elsewhere(self) -> bool {
         self.slot.has_history() || self.is_second_chance()
@@ -114,8 +114,8 @@ impl BackendChoice {
     }
 }
 
-/// Returns `word`. The verifier assumes that a global function may return any number, and so forgets what it knew of
-/// it.
+/// Returns `word` unchanged, but makes the verifier forget its value, because a global function may return any number.
+/// Paths that differed only in that value then look the same, so the verifier walks the following code once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn merge_paths(word: u64) -> u64 {

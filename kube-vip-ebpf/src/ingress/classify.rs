@@ -53,13 +53,14 @@ fn handle<F: Family>(
 
     let address_bit = F::filter_bit(F::destination(ip));
     // `NO_PROTOCOL` replaces `None`, because kernels before 6.3 reject reading the uninitialised payload of an
-    // `Option`.
+    // `Option`. `protocol` is valid only if `protocol_or_none` is below that sentinel.
     let protocol_or_none =
         F::protocol_after_options(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
     let protocol = protocol_or_none as u8;
     let offset = TransportOffset::of::<F>(protocol, &cursor, ctx);
 
-    // Plain TCP and UDP are filtered by address and port, and all other packets by address alone.
+    // Plain TCP and UDP match either an address whose ports are all ours, or a single address and port. The bitmap has
+    // bits of both kinds. All other packets are filtered by address alone.
     if protocol_or_none < NO_PROTOCOL
         && matches!(protocol, protocol::TCP | protocol::UDP)
         && let Some(transport) = transport::parse(&mut cursor, protocol)
@@ -70,6 +71,7 @@ fn handle<F: Family>(
         {
             return NOT_OURS;
         }
+        // A packet out of a tunnel comes from a peer, so only one from the link can show a takeover.
         if arrival == Arrival::Link && yield_if_replaced::<F>(ctx, ethernet, ip, &transport) {
             return NOT_OURS;
         }
@@ -97,18 +99,19 @@ fn yield_if_replaced<F: Family>(
     ip: &F::Header,
     transport: &Transport<'_>,
 ) -> bool {
-    // Only the first packet of a flow is checked, and only if VIPs are announced by routes.
+    // Only the first packet of a flow is checked, and only if VIPs are announced by routes. A SYN is always checked
+    // then, but a datagram only once the agent is known to be gone.
     if !transport.may_begin_flow() || !abandoned::must_check_routes(transport.opens_connection) {
         return false;
     }
     // Packets that a peer has forwarded (they have a reserved TTL), or that a switch has flooded, say nothing about
-    // routes.
+    // routes. `mark::position` is `Some` for such a TTL.
     if mark::position(F::ttl(ip)).is_some() || is_for_other_host(ctx, ethernet) {
         return false;
     }
 
-    // A host address is reachable without those routes. For a VIP, `yield_routes` stops the balancing and returns 1 if
-    // the agent and its routes are gone.
+    // A host address is reachable without those routes, so only a VIP counts. `yield_routes` has the side effect: if
+    // the agent and its routes are gone, it stops all balancing and returns 1.
     let frontend = maps::frontend(F::frontend_key(F::destination(ip), transport.ports));
     frontend.is_some_and(|frontend| frontend.flags & HOST_ADDRESS == 0)
         && abandoned::yield_routes() != 0

@@ -24,14 +24,17 @@ pub(super) const ROUNDS: u32 = 2 * PORT_ATTEMPTS;
 /// The multiplier of Fibonacci hashing.
 const GOLDEN_RATIO: u32 = 0x9e37_79b1;
 
+/// Runs one round of the search for a free client port. `arguments` packs the chosen backend and the round's number.
+/// Returns a packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let verdict = handle::<F>(packet, BackendChoice::unpack(word), Verdict::round(word));
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, arguments: u64) -> u64 {
+    let verdict =
+        handle::<F>(packet, BackendChoice::unpack(arguments), Verdict::search_round(arguments));
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Runs one `round` of the search for a client port that no other flow uses towards the chosen backend. The first round
-/// tries the client's own port, and later ones try other ports.
+/// Runs one `round` of the search for a client port that no other flow uses towards the chosen backend. The search
+/// makes two passes over the same `PORT_ATTEMPTS` candidates, and the first candidate is the client's own port.
 ///
 /// The verdict starts the flow with that port, or asks for the next round. `None` drops the packet: parsing failed or
 /// no port is free.
@@ -44,19 +47,18 @@ fn handle<F: Family>(
     let (_, ip, transport::Transport { ports, .. }) = transport::headers::<F>(packet)?;
     let backend = BACKENDS.get(choice.slot.backend())?;
 
-    let attempt = u32::from(round) % PORT_ATTEMPTS;
+    let candidate_index = u32::from(round) % PORT_ATTEMPTS;
     let seed = port_seed::<F>(ip, ports);
-    let is_own_port = attempt == 0;
-    let port = if is_own_port { ports.source } else { candidate_port(seed, attempt) };
+    let is_own_port = candidate_index == 0;
+    let port = if is_own_port { ports.source } else { candidate_port(seed, candidate_index) };
 
-    // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8). Port 0 is reserved (RFC 6335
-    // §6).
+    // SCTP can only keep its own port, because its checksum covers the ports (RFC 9260 §6.8). Port 0 is reserved (RFC
+    // 6335 §6).
     if (is_own_port || ports.protocol != protocol::SCTP) && port != 0 {
         let reply_ports = Ports { source: backend.port, destination: port, ..ports };
         let reply = F::tuple(F::bytes(&backend.address), F::source(ip), reply_ports);
 
-        // The rounds try each port twice. In the second pass, half-open flows and flows in TIME-WAIT must give up their
-        // port.
+        // In the second pass, half-open flows and flows in TIME-WAIT must give up their port.
         let is_second_pass = u32::from(round) >= PORT_ATTEMPTS;
         if try_free_reply_tuple::<F>(&reply, is_second_pass) {
             return Some(Verdict::create_flow(choice, port));
@@ -71,12 +73,15 @@ fn handle<F: Family>(
     None
 }
 
-/// Returns the seed for a flow's substitute ports. It covers the destination, so that a socket that talks to many VIPs
-/// has other candidates for each.
+/// Hashes the client's port and the packet's destination to the seed for a flow's substitute ports. A socket that talks
+/// to many VIPs thus has other candidates for each.
 #[inline(always)]
 pub(super) fn port_seed<F: Family>(ip: &F::Header, ports: Ports) -> u32 {
-    let host = u32::from_be_bytes(F::address(F::destination(ip)).v4());
-    host.wrapping_mul(GOLDEN_RATIO) ^ u32::from(ports.source) ^ u32::from(ports.destination) << 8
+    // `v4` returns the last four bytes, also of an IPv6 address.
+    let vip_low_bits = u32::from_be_bytes(F::address(F::destination(ip)).v4());
+    vip_low_bits.wrapping_mul(GOLDEN_RATIO)
+        ^ u32::from(ports.source)
+        ^ u32::from(ports.destination) << 8
 }
 
 /// Returns the source port to try in this `attempt` when the client's own is taken. It is hashed, to avoid collisions
@@ -94,7 +99,7 @@ pub(super) const fn candidate_port(seed: u32, attempt: u32) -> u16 {
 /// to the backend always keeps it. With `force`, half-open flows and those in TIME-WAIT give it up too.
 #[inline(always)]
 pub(super) fn try_free_reply_tuple<F: Family>(reply: &F::Tuple, force: bool) -> bool {
-    !direct_flows::has_reply::<F>(reply) && try_free_from_vip_flow::<F>(reply, force)
+    !direct_flows::uses_reply_tuple::<F>(reply) && try_free_from_vip_flow::<F>(reply, force)
 }
 
 /// Tries to free the 5-tuple of a backend's replies for a new flow, by removing the reply record of an earlier flow to
@@ -133,9 +138,9 @@ fn try_free_from_vip_flow<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     true
 }
 
-/// Whether the flow with these two records is still alive, and still goes to the backend at `server` that sends replies
-/// with `reply_ports`. A closed connection counts as alive until its TIME-WAIT ends, or with `ignores_time_wait` only
-/// for a few seconds.
+/// Whether an earlier flow still needs the 5-tuple of its replies, which come from `server` with `reply_ports`.
+///
+/// A closed connection needs it until its TIME-WAIT is over. `ignores_time_wait` shortens that to a few seconds.
 #[inline(always)]
 fn is_using_tuple<F: Family>(
     flow_record: &F::FlowRecord,

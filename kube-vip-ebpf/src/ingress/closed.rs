@@ -38,6 +38,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
 
     let closed_port = SETTINGS.get(0)?.closed_port;
     let host_address = F::node_address(NODES.get(THIS_NODE.into())?);
+    // The kernel's RST will come from `host_address`, so that must be a usable unicast address.
     if closed_port == 0 || !F::is_answerable(host_address) {
         return None;
     }
@@ -54,7 +55,8 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
 
     transport.set_destination(ctx, closed_port, F::checksum_delta(vip, host_address));
     F::set_destination(ctx, ip, host_address);
-    // Behind a firewall, a rule of the agent recognises the segment by this TTL, and sends the RST instead.
+    // The host's firewall may drop the segment before the kernel can reset it. The agent then has a firewall rule that
+    // recognises this TTL and sends the RST.
     F::set_ttl(ctx, ip, REFUSED_TTL);
     Some(Action::Pass)
 }

@@ -25,23 +25,24 @@ use crate::{count, direct_flows, flow_cache, handshake, record};
 
 stage!(run[begin4, begin6, tc_begin4, tc_begin6] = raw(stage));
 
+/// Records a new flow and delivers its first packet. `arguments` packs the chosen backend, and the source port that it
+/// is to see. Returns a packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let verdict = handle::<F>(packet, BackendChoice::unpack(word), Verdict::port(word));
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, arguments: u64) -> u64 {
+    let verdict = handle::<F>(packet, BackendChoice::unpack(arguments), Verdict::port(arguments));
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Records a new flow to the local backend in `choice`, and delivers its first packet. `port` is the client's source
-/// port as the backend will see it. With [`Verdict::KEEP_PORT`], the port comes from an earlier record of the same
-/// 5-tuple, or else stays the client's own.
+/// Records a new flow to the local backend in `choice`, and delivers its first packet. Returns `None` if parsing or the
+/// backend lookup fails.
 ///
-/// If the flow cannot be recorded, the verdict starts the search for a substitute port, or drops the packet if that
-/// search has already supplied `port`. Returns `None` if parsing or the backend lookup fails.
+/// On the first try, `requested_port` is [`Verdict::KEEP_PORT`]: the client's source port stays as it is, or as it was
+/// recorded. If that try fails, the verdict starts a search for a free port, which calls this function with its result.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
     choice: BackendChoice,
-    port: u16,
+    requested_port: u16,
 ) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
@@ -57,17 +58,18 @@ fn handle<F: Family>(
     let backend = BACKENDS.get(id)?;
     let mut flow_record = F::new_record(F::bytes(&backend.address), backend.port, id);
 
-    if record_flow::<F>(&flow, &mut flow_record, port).is_some() {
+    if record_flow::<F>(&flow, &mut flow_record, requested_port).is_some() {
         let bytes = frame_length(ctx, F::total_length(ip));
         return Some(deliver::to_backend::<F>(ctx, ip, transport, &flow_record, bytes, choice));
     }
 
-    // Another flow may have the same 5-tuple for its replies.
-    if port == Verdict::KEEP_PORT {
+    // The first try may have failed because another flow uses this client port towards the same backend.
+    if requested_port == Verdict::KEEP_PORT {
         const FIRST_ROUND: u8 = 0;
         return Some(Verdict::search_client_port(choice, FIRST_ROUND));
     }
 
+    // The port that the search has found has failed too.
     count::reason(Reason::FlowTableFull);
     Some(Verdict::done(Action::Drop))
 }
@@ -89,8 +91,8 @@ const NO_RECORD: u32 = 2 << 16;
 /// established connection to that backend. Returns `None` if an insert fails, or another flow already has the 5-tuple
 /// of the replies.
 ///
-/// This also stores in `flow_record` which source port the backend will see. That is `requested_port`, or with
-/// [`Verdict::KEEP_PORT`] the port in the flow's earlier record.
+/// This also stores in `flow_record` which source port the backend will see: `requested_port`, or with
+/// [`Verdict::KEEP_PORT`] the one from the flow's earlier record.
 #[inline(always)]
 fn record_flow<F: Family>(
     flow: &F::Tuple,
@@ -102,43 +104,44 @@ fn record_flow<F: Family>(
     // A handshake that the flow cache knows to be new has no half-open record yet.
     let is_new_to_cache = flow_cache::is_new_handshake::<F>(flow);
     let established = maps::get_inlined(F::flows(), flow);
-    // This is the record's client port if it has the same backend. Otherwise it is `OTHER_BACKEND` or `NO_RECORD`,
-    // which are above all ports. UDP never reuses records: its flow starts again as half-open.
-    let established_port = recorded_port::<F>(established.as_deref(), flow_record);
-    let has_reusable_record = established_port < OTHER_BACKEND && ports.protocol != protocol::UDP;
+    // The result is a port only if the established record has the same backend. Otherwise it is a sentinel above all
+    // ports: `OTHER_BACKEND` or `NO_RECORD`. UDP never reuses records: its flow starts again as half-open.
+    let port_or_sentinel = recorded_port::<F>(established.as_deref(), flow_record);
+    let has_reusable_record = port_or_sentinel < OTHER_BACKEND && ports.protocol != protocol::UDP;
 
-    // A client port of 0 in a record leaves the client's own unchanged.
-    let is_substituted = requested_port != Verdict::KEEP_PORT && requested_port != ports.source;
+    // Choose the source port that the backend will see. In a record, 0 stands for the client's own.
+    let is_port_substituted =
+        requested_port != Verdict::KEEP_PORT && requested_port != ports.source;
     if requested_port != Verdict::KEEP_PORT {
-        *flow_record.new_client_port_mut() = if is_substituted { requested_port } else { 0 };
+        *flow_record.translated_client_port_mut() =
+            if is_port_substituted { requested_port } else { 0 };
     } else if has_reusable_record {
-        *flow_record.new_client_port_mut() = established_port as u16;
+        *flow_record.translated_client_port_mut() = port_or_sentinel as u16;
     } else if !is_new_to_cache {
         keep_half_open_port::<F>(flow, flow_record);
     }
 
     let reply = record::reply_tuple::<F>(client, ports, flow_record);
-    // `None`: no established flow has the reply tuple. `Some(false)`: another flow has it. `Some(true)`: this flow has
-    // it, and the record's flag for a direct connection has been cleared.
-    let owns_reply = maps::get_inlined(F::replies(), &reply)
+    // Check whether an established flow has the reply tuple (`Some`), and whether it is this flow (`true`).
+    let is_own_reply_tuple = maps::get_inlined(F::replies(), &reply)
         .map(|reply_record| claim_if_same_flow::<F>(reply_record, flow, &reply));
     if has_reusable_record
-        && owns_reply == Some(true)
+        && is_own_reply_tuple == Some(true)
         && let Some(established) = established
     {
         // An unexpected SYN must not break the established connection; the backend decides which is valid (RFC 5961
         // §4).
         reopen::<F>(established);
-        *flow_record.new_client_port_mut() = established_port as u16;
+        *flow_record.translated_client_port_mut() = port_or_sentinel as u16;
         handshake::count(backend_id::<F>(flow_record), handshake::OPENED);
         return Some(());
     }
 
     // Otherwise the new flow replaces the established one, if there is any.
-    if established_port != NO_RECORD {
+    if port_or_sentinel != NO_RECORD {
         record::remove_flow::<F>(flow);
     }
-    match owns_reply {
+    match is_own_reply_tuple {
         Some(false) => return None,
         Some(true) if ports.protocol == protocol::UDP => {
             // The UDP flow becomes half-open again, until the backend sends a new reply.
@@ -153,24 +156,26 @@ fn record_flow<F: Family>(
         flow_record,
         ports.protocol,
         is_new_to_cache,
-        is_substituted,
+        is_port_substituted,
     )
 }
 
-/// Copies the substitute client port from the half-open record of `flow` into `flow_record`, if both have the same
-/// backend.
+/// Keeps a flow's source port when the client repeats its first packet. If the half-open record of `flow` has the same
+/// backend as `flow_record`, this copies the port that replaces the client's own.
 #[inline(always)]
 fn keep_half_open_port<F: Family>(flow: &F::Tuple, flow_record: &mut F::FlowRecord) {
-    let half_open_port =
+    let port_or_sentinel =
         recorded_port::<F>(maps::get_inlined(F::half_open_table(), flow).as_deref(), flow_record);
-    if half_open_port < OTHER_BACKEND {
-        *flow_record.new_client_port_mut() = half_open_port as u16;
+    // The sentinels for "another backend" and "no record" are above all ports.
+    if port_or_sentinel < OTHER_BACKEND {
+        *flow_record.translated_client_port_mut() = port_or_sentinel as u16;
     }
 }
 
 /// Clears the closing and idle state of a connection's record, and its timestamp, for a new SYN with the same 5-tuple.
 #[inline(always)]
 pub(super) fn reopen<F: Family>(record: &mut F::FlowRecord) {
+    // `STATE` masks the FIN, RST and idle bits.
     *record.flags_mut() &= !STATE;
     *record.timestamp_mut() = 0;
 }
@@ -178,8 +183,7 @@ pub(super) fn reopen<F: Family>(record: &mut F::FlowRecord) {
 /// Inserts the half-open records of a new `flow` to the backend in `flow_record`, whose replies have the 5-tuple
 /// `reply`. Returns `None` if another flow has that tuple, or an insert fails.
 ///
-/// `is_new_to_cache` says that the flow cache may store half-open flows at present, and has not seen this one.
-/// `is_substituted` says that the backend sees another port than the client's own.
+/// With `is_new_to_cache`, the record of the client's direction may go into the flow cache instead of the table.
 #[inline(always)]
 fn record_half_open<F: Family>(
     flow: &F::Tuple,
@@ -187,19 +191,21 @@ fn record_half_open<F: Family>(
     flow_record: &mut F::FlowRecord,
     protocol: u8,
     is_new_to_cache: bool,
-    is_substituted: bool,
+    is_port_substituted: bool,
 ) -> Option<()> {
-    // The reply tuple must not belong to a connection that goes directly to the backend, or to a half-open flow.
-    if direct_flows::has_reply::<F>(reply)
+    // The reply tuple must not belong to a connection that goes directly to the backend, or to another half-open flow.
+    // Reserving it inserts the record for the replies.
+    if direct_flows::uses_reply_tuple::<F>(reply)
         || !reserve_reply_tuple::<F>(flow, reply, backend_id::<F>(flow_record))
     {
         return None;
     }
-    if is_substituted {
+    if is_port_substituted {
         count::reason(Reason::PortChanged);
     }
 
     if protocol == protocol::UDP {
+        // The idle timeout of a UDP flow starts here.
         *flow_record.timestamp_mut() = maps::clock();
     } else if F::nat_entry(flow).is_some() {
         // The NAT entry of an earlier connection from the same port would capture the handshake's last ACK.
@@ -215,14 +221,14 @@ fn record_half_open<F: Family>(
     F::half_open_table().insert(flow, flow_record, OVERWRITE).ok()
 }
 
-/// Returns the port that an existing flow `record` substitutes for the client's (0 for none), if it has the same
-/// backend as `flow_record`. Otherwise returns `OTHER_BACKEND` or `NO_RECORD`, which are above all ports.
+/// Returns the source port that the `existing` record substitutes for the client's (0 for none), if it has the same
+/// backend as `new`. Otherwise returns `OTHER_BACKEND` or `NO_RECORD`, which are above all ports.
 #[inline(always)]
-fn recorded_port<F: Family>(record: Option<&F::FlowRecord>, flow_record: &F::FlowRecord) -> u32 {
-    let Some(record) = record else { return NO_RECORD };
+fn recorded_port<F: Family>(existing: Option<&F::FlowRecord>, new: &F::FlowRecord) -> u32 {
+    let Some(existing) = existing else { return NO_RECORD };
 
-    let has_same_backend = F::record_parts(record) == F::record_parts(flow_record);
-    if has_same_backend { u32::from(record.new_client_port()) } else { OTHER_BACKEND }
+    let has_same_backend = F::record_parts(existing) == F::record_parts(new);
+    if has_same_backend { u32::from(existing.translated_client_port()) } else { OTHER_BACKEND }
 }
 
 #[inline(always)]
@@ -231,14 +237,14 @@ pub(super) fn backend_id<F: Family>(record: &F::FlowRecord) -> u32 {
     id
 }
 
-/// Reserves the 5-tuple of the backend's replies for `flow`, by inserting their record into the half-open table, and
-/// counts the handshake. Returns false if another flow has that tuple.
+/// Reserves the 5-tuple `reply` for `flow`, by inserting a record for the backend's replies into the half-open table.
+/// Also counts the handshake. Returns false if another flow has that tuple.
 #[inline(always)]
 fn reserve_reply_tuple<F: Family>(flow: &F::Tuple, reply: &F::Tuple, backend: u32) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
     // The reply record holds what replies are rewritten to: the VIP, its port and the client's original port.
     let mut reply_record = F::new_record(vip, ports.destination, backend);
-    *reply_record.new_client_port_mut() = original_port::<F>(flow, reply);
+    *reply_record.translated_client_port_mut() = original_port::<F>(flow, reply);
     let reply_record = &reply_record;
 
     if F::half_open_table().insert(reply, reply_record, maps::NO_EXIST).is_ok() {
@@ -261,8 +267,10 @@ fn reserve_reply_tuple<F: Family>(flow: &F::Tuple, reply: &F::Tuple, backend: u3
     is_reused == Some(true)
 }
 
-/// Returns whether the record for the backend's `reply` tuple belongs to `flow`. If so, this clears its flag
-/// [`DIRECT`]: the client had connected directly to the backend in between, but is connecting to the VIP again.
+/// Takes the record for the backend's `reply` tuple back into use if it belongs to `flow`, and returns whether it does.
+///
+/// This clears the flag [`DIRECT`]. The flag is set if the client has used this port to connect directly to the
+/// backend, and would let the backend's next SYN-ACK delete the record.
 #[inline(always)]
 fn claim_if_same_flow<F: Family>(
     reply_record: &mut F::FlowRecord,
@@ -289,7 +297,7 @@ fn is_reply_record_of<F: Family>(
 
     address == vip
         && port == ports.destination
-        && reply_record.new_client_port() == original_port::<F>(flow, reply)
+        && reply_record.translated_client_port() == original_port::<F>(flow, reply)
 }
 
 /// The client's original port if it was substituted, otherwise 0.

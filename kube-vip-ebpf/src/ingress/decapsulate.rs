@@ -12,7 +12,7 @@ use network_types::eth::EthHdr;
 
 use super::{Action, Verdict, is_for_other_host};
 use crate::family::{Family, Ports};
-use crate::frame::{Cursor, Word, addresses, addresses_of, is_for_source_mac_of};
+use crate::frame::{Cursor, Word, hop_mac_pair, is_addressed_to_sender_of, mac_pair};
 use crate::hook::{Headroom, Hook};
 use crate::maps::NODES;
 use crate::packet::Packet;
@@ -38,14 +38,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ethernet = cursor.take::<EthHdr>()?;
     let outer = cursor.take::<F::Header>()?;
 
-    // The outer destination must be an address on which this host accepts tunnels (`OWN`). Its main address is tried
-    // first, because an array lookup costs a third of a hash map lookup. At our other addresses, the packet is handled
-    // like any that matches no frontend.
+    // The outer destination must be an address on which this host accepts tunnels (flag `OWN` in the map of our
+    // addresses). Its main address is tried first, because an array lookup costs a third of a hash map lookup. At our
+    // other addresses, the packet is handled like any that matches no frontend.
     if F::destination(outer) != F::node_address(NODES.get(THIS_NODE.into())?) {
-        let Some(vip) = maps::vip(&F::address(F::destination(outer))) else {
+        let Some(address_entry) = maps::vip(&F::address(F::destination(outer))) else {
             return NOT_OURS;
         };
-        if vip.flags & OWN == 0 {
+        if address_entry.flags & OWN == 0 {
             return Some(Verdict::NO_FRONTEND);
         }
     }
@@ -53,6 +53,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let Some(inner) = cursor.take::<F::Header>() else {
         return NOT_OURS;
     };
+    // Other tunnels may run between the hosts. Only a peer's packets have a reserved inner TTL.
     if !looks_forwarded::<F>(outer, inner, &cursor) {
         return NOT_OURS;
     }
@@ -76,7 +77,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let mut cursor = Cursor::new(packet);
     let stripped = cursor.take::<EthHdr>()?;
 
-    // The source was the router's MAC address. Later stages identify the sending peer by this pseudo address instead.
+    // Write the Ethernet header again. Its source was the router, so it is replaced by a pseudo MAC address that tells
+    // later stages which peer has sent the packet.
     stripped.dst_addr = destination_mac;
     stripped.src_addr = node::tunnelled(sender).octets;
     stripped.ether_type = ether_type;
@@ -96,11 +98,12 @@ fn looks_forwarded<F: Family>(outer: &F::Header, inner: &F::Header, cursor: &Cur
             || maps::vip(&F::address(F::destination(inner))).is_some())
 }
 
-/// Drops, counts and logs a tunnel packet whose sender may not use a tunnel to this host. If its `outer` destination is
-/// not a tunnel endpoint (`OWN`), as on a host without peers, it is handled like any packet without a frontend instead.
+/// Drops, counts and logs a tunnel packet whose sender may not use a tunnel to this host.
 #[inline(always)]
 fn reject_sender<F: Family>(ctx: impl Hook, ethernet: &EthHdr, outer: &F::Header) -> Verdict {
-    if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
+    // `OWN` marks the address at which this host accepts tunnels. A host without peers has none. Packets to any other
+    // address are handled as having no frontend.
+    if maps::vip(&F::address(F::destination(outer))).is_none_or(|entry| entry.flags & OWN == 0) {
         return Verdict::NO_FRONTEND;
     }
 
@@ -124,5 +127,6 @@ fn is_for_frontend<F: Family>(ip: &F::Header, cursor: &Cursor<'_>) -> bool {
 fn matches_reverse_path<F: Family>(ctx: impl Hook, ethernet: &EthHdr, node: u32) -> bool {
     let Some(node) = NODES.get(node) else { return false };
     let hop = F::hop(node);
-    hop.ifindex == ctx.ifindex() && is_for_source_mac_of(addresses(ethernet), addresses_of(hop))
+    // This host is the sender in the next hop's pair of MAC addresses.
+    hop.ifindex == ctx.ifindex() && is_addressed_to_sender_of(mac_pair(ethernet), hop_mac_pair(hop))
 }

@@ -16,10 +16,10 @@ use crate::{count, record};
 /// Delivers a packet of an established flow to its local backend, and tracks the flow's state. `length` is the frame's
 /// size, for the counters.
 ///
-/// Returns `None` if the flow has no live record. It does so for a SYN too, after removing the record of an earlier
-/// connection that could capture the new one's segments.
+/// Returns `None` if the flow has no live record, or if the packet is a SYN. A SYN may also remove the record of an
+/// earlier connection with the same 5-tuple.
 #[inline(always)]
-pub(super) fn established<F: Family>(
+pub(super) fn if_established<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
     transport: Transport<'_>,
@@ -43,10 +43,10 @@ pub(super) fn established<F: Family>(
     } else {
         let tcp_flags = transport.tcp_flags;
         let record_flags = flow_record.flags();
-        // Only a closing segment, or a record with a closing or idle state, needs an update.
+        // Only a closing segment, or a record with FIN, RST or idle bits (`STATE`), needs an update.
         if tcp_flags.fin || tcp_flags.rst || record_flags & STATE != 0 {
-            // If the connection has ended on this host and its Maglev slot has moved, the segment may belong to a newer
-            // connection on another host. The same holds if a peer has sent it here in search of one.
+            // The recorded connection has ended, and another host may serve its 5-tuple by now. The segment may then
+            // belong to a newer connection on that host.
             if choice.may_be_elsewhere()
                 && has_ended(record_flags, flow_record.timestamp(), maps::clock())
             {
@@ -59,8 +59,8 @@ pub(super) fn established<F: Family>(
     Some(to_backend::<F>(ctx, ip, transport, flow_record, length, choice))
 }
 
-/// For a SYN, removes the record of an earlier connection with the same 5-tuple, if the new connection's later segments
-/// must not match that record.
+/// Removes the record of an earlier connection when a SYN reuses its 5-tuple. Otherwise the new connection's segments
+/// could match that record, and go to the wrong backend.
 #[inline(always)]
 fn remove_earlier_record<F: Family>(flow: &F::Tuple, choice: &BackendChoice) {
     if !choice.is_handled_here() {
@@ -68,6 +68,8 @@ fn remove_earlier_record<F: Family>(flow: &F::Tuple, choice: &BackendChoice) {
         // record must go.
         record::remove_flow::<F>(flow);
     } else if choice.may_be_elsewhere() {
+        // This host takes the SYN, but the table may have changed, so a closed connection's record may name another
+        // backend.
         record::remove_if_closed::<F>(flow);
     }
 }
@@ -105,8 +107,8 @@ pub(super) fn rewrite<F: Family>(
 
     F::set_destination(ctx, ip, address);
     transport.set_destination(ctx, port, address_delta);
-    if flow_record.new_client_port() != 0 {
-        transport.set_source(ctx, flow_record.new_client_port());
+    if flow_record.translated_client_port() != 0 {
+        transport.set_source(ctx, flow_record.translated_client_port());
     }
 
     if is_from_peer {
@@ -139,7 +141,7 @@ pub(super) fn has_udp_timed_out(now: u32, seen: u32) -> bool {
     now.wrapping_sub(seen) > limit
 }
 
-/// Whether a flow's backend is still in service.
+/// Whether the backend in `flow_record` still exists under its id, and is not failing this host's health checks.
 #[inline(always)]
 pub(super) fn is_in_service<F: Family>(flow_record: &F::FlowRecord) -> bool {
     let (address, port, id) = F::record_parts(flow_record);

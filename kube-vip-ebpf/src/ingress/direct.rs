@@ -27,8 +27,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 /// from a balanced one with the same client port, so the newer one gets a substitute port.
 ///
 /// If the connection already has a substitute port, this applies it. If a new connection collides, the verdict asks for
-/// one. Otherwise `None` passes the packet unchanged, and its ports are normally remembered, so that balanced flows
-/// avoid them.
+/// one. Otherwise `None` passes the packet unchanged.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -43,15 +42,17 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     if transport.may_begin_flow() {
         let reply = F::tuple(F::destination(ip), F::source(ip), transport.ports.reversed());
-        match take_reply_tuple::<F>(&reply) {
+        match try_evict_vip_flow::<F>(&reply) {
             ReplyTuple::Free => {}
-            // The flow tables keep a record for this tuple, so the ports are not remembered separately.
+            // The client keeps its port. `Closing`: the backend's SYN-ACK will delete the old flow's records.
+            // `SameFlow`: the records are this connection's own.
             ReplyTuple::Closing | ReplyTuple::SameFlow => return None,
             ReplyTuple::InUse => return Some(Verdict::SUBSTITUTE_DIRECT_PORT),
         }
     }
 
-    // SCTP ports cannot be rewritten, so a balanced association could not avoid this one anyway.
+    // Remember the ports, so that later balanced flows avoid them. SCTP flows cannot change their port, and are
+    // skipped.
     if !transport.is_sctp() {
         direct_flows::note::<F>(
             F::source(ip),
@@ -107,19 +108,20 @@ fn track_substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -
             maps::clock(),
         );
     }
-    record.new_client_port()
+    record.translated_client_port()
 }
 
-/// Whether the record for the backend's replies still belongs to `flow`, a direct connection whose client port is
-/// replaced by the one in `record`. Another flow may have taken that port while the connection was idle or closed.
+/// Whether `flow`, a direct connection to a backend, still holds the substitute source port in its `flow_record`.
+/// Another flow may have taken that port while the connection was idle or closed.
 #[inline(never)]
-fn has_reply_record<F: Family>(flow: &F::Tuple, record: &F::FlowRecord) -> bool {
+fn has_reply_record<F: Family>(flow: &F::Tuple, flow_record: &F::FlowRecord) -> bool {
     let (client, backend, ports) = F::tuple_parts(flow);
-    let reply = record::reply_tuple::<F>(client, ports, record);
+    let reply = record::reply_tuple::<F>(client, ports, flow_record);
 
+    // The port is still ours if the record for its replies translates them back to the client's own port.
     maps::get(F::replies(), &reply).is_some_and(|reply_record| {
         let (address, ..) = F::record_parts(reply_record);
-        address == backend && reply_record.new_client_port() == ports.source
+        address == backend && reply_record.translated_client_port() == ports.source
     })
 }
 
@@ -137,10 +139,10 @@ enum ReplyTuple {
 /// Tries to free the 5-tuple of a backend's replies for a new direct connection, by removing the records of an earlier
 /// flow to a VIP (a balanced flow) that no longer needs it. The result says whether the tuple is free, or why not.
 ///
-/// If the balanced TCP connection may still be alive, its records are only marked, and the backend's SYN-ACK removes
-/// them.
+/// If the balanced TCP connection may still be alive, its records only get the flag `DIRECT`, and the backend's SYN-ACK
+/// removes them.
 #[inline(never)]
-fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> ReplyTuple {
+fn try_evict_vip_flow<F: Family>(reply: &F::Tuple) -> ReplyTuple {
     let reply_record =
         maps::get(F::replies(), reply).or_else(|| maps::get(F::half_open_table(), reply));
     let Some(reply_record) = reply_record else { return ReplyTuple::Free };
@@ -148,7 +150,7 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> ReplyTuple {
     let (backend, client, ports) = F::tuple_parts(reply);
     let (vip, vip_port, _) = F::record_parts(reply_record);
     // A record that rewrites nothing belongs to this very connection.
-    if vip == backend && vip_port == ports.source && reply_record.new_client_port() == 0 {
+    if vip == backend && vip_port == ports.source && reply_record.translated_client_port() == 0 {
         return ReplyTuple::SameFlow;
     }
 
@@ -168,11 +170,11 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> ReplyTuple {
         return ReplyTuple::Closing;
     }
 
-    // Removing the reply records frees the tuple. The record of the client's direction is removed too for a closed
-    // connection and for SCTP. In the other cases it stays: it has timed out already, or belongs to a flow to another
-    // backend.
+    // Removing the reply records frees the tuple.
     let _ = F::replies().remove(reply);
     let _ = F::half_open_table().remove(reply);
+    // The record of the client's direction goes too if the flow is closed, or is an SCTP association, which must give
+    // way. In the remaining state, `Absent`, that record has timed out or belongs to a flow to another backend.
     if state == BalancedState::Closed || ports.protocol == protocol::SCTP {
         record::forget::<F>(&balanced_flow, reply);
     }
@@ -191,8 +193,8 @@ enum BalancedState {
     Absent,
 }
 
-/// Returns the state of the balanced `flow` that holds a backend's `reply` tuple. A flow that is idle, is half-open
-/// TCP, or has moved to another backend counts as `Absent`.
+/// Returns the state of `flow`, a client's flow to a VIP whose backend replies with the 5-tuple `reply`. A flow that is
+/// idle, is half-open TCP, or has moved to another backend counts as `Absent`.
 #[inline(always)]
 fn balanced_state<F: Family>(
     flow: &F::Tuple,
@@ -214,7 +216,7 @@ fn balanced_state<F: Family>(
 
     let now = maps::clock();
     match ports.protocol {
-        // Without the reset flag, `is_over` means that both sides have sent a FIN.
+        // `is_over` tests for an RST or two FINs. Masking out `RESET` leaves the test for two FINs.
         protocol::TCP if flow::is_over(record.flags() & !RESET) => BalancedState::Closed,
         protocol::TCP if record.flags() & RESET != 0 => BalancedState::Reset,
         protocol::TCP => BalancedState::Open,

@@ -27,12 +27,14 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     Verdict::done(Action::Pass).pack()
 }
 
-/// Finds a free source port for a direct connection whose own collides with a balanced flow, records it, and rewrites
-/// the packet. Returns `None` if there is no port, or no room for the records.
+/// Gives a new source port to a connection that goes straight to a backend's own address. The client's port is already
+/// used by a flow that reaches the same backend through a VIP.
+///
+/// This records the port and rewrites the packet. Returns `None` if there is no free port, or no room for the records.
 #[inline(always)]
 fn assign_substitute_port<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     /// Half-open flows and those in TIME-WAIT keep their ports.
-    const WITHOUT_FORCE: bool = false;
+    const ONLY_FINISHED_FLOWS: bool = false;
 
     // The records go straight into the tables of established flows, so they count both as new and as established.
     if !budget::reserve_entry(F::FLOW_GROUP) || !budget::reserve_established_entry(F::FLOW_GROUP) {
@@ -48,7 +50,7 @@ fn assign_substitute_port<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Opti
         let ports = Ports { destination: port, ..transport.ports.reversed() };
         let reply = F::tuple(F::destination(ip), F::source(ip), ports);
 
-        if try_free_reply_tuple::<F>(&reply, WITHOUT_FORCE) {
+        if try_free_reply_tuple::<F>(&reply, ONLY_FINISHED_FLOWS) {
             if !insert_records::<F>(&reply, transport.ports.source) {
                 return None;
             }
@@ -59,30 +61,32 @@ fn assign_substitute_port<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Opti
     None
 }
 
-/// Records both directions of a direct connection whose client port is replaced by the destination port of `reply`.
-/// They look like those of a balanced flow whose VIP is the backend itself. Returns false if another flow has the reply
-/// tuple, or an insert fails.
+/// Records both directions of a connection that goes straight to a backend's own address, but with a substitute for the
+/// client's `original_port`. Returns false if another flow has the tuple `reply`, or an insert fails.
+///
+/// The source port of `reply` is the backend's, and its destination port is the substitute. The records look like those
+/// of a balanced flow whose VIP is the backend itself.
 #[expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy would cause misaligned stack access, which the verifier rejects"
 )]
 #[inline(never)]
 fn insert_records<F: Family>(reply: &F::Tuple, original_port: u16) -> bool {
-    let (backend, client, ports) = F::tuple_parts(reply);
+    let (backend, client, reply_ports) = F::tuple_parts(reply);
     // The connection is not balanced, so it has no backend id.
-    let mut record = F::new_record(backend, ports.source, NO_BACKEND);
+    let mut record = F::new_record(backend, reply_ports.source, NO_BACKEND);
     *record.timestamp_mut() = maps::clock();
 
     // The reply's record restores the client's original port. It must not replace the record of another flow.
-    *record.new_client_port_mut() = original_port;
+    *record.translated_client_port_mut() = original_port;
     if F::replies().insert(reply, &record, maps::NO_EXIST).is_err() {
         return false;
     }
 
     // The record of the client's direction has the substitute port instead, and the flag for a direct connection. It
     // replaces any stale one.
-    let flow = F::tuple(client, backend, Ports { source: original_port, ..ports.reversed() });
-    *record.new_client_port_mut() = ports.destination;
+    let flow = F::tuple(client, backend, Ports { source: original_port, ..reply_ports.reversed() });
+    *record.translated_client_port_mut() = reply_ports.destination;
     *record.flags_mut() = DIRECT;
     F::flows().insert(&flow, &record, OVERWRITE).is_ok()
 }

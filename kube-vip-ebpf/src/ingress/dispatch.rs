@@ -54,7 +54,7 @@ fn run_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -
         }
 
         // Remove any tunnel header, parse unusual packets up to their transport header, and then select a backend. The
-        // `is_final` checks are only shortcuts, because a final verdict names no stage.
+        // early returns only save comparisons.
         if next_stage(verdict) == DECAPSULATE {
             verdict = run_tunnel_stages::<F>(packet);
             if Verdict::is_final(verdict) {
@@ -65,6 +65,7 @@ fn run_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -
             verdict = run_parsing_stages::<F>(packet);
         }
         if next_stage(verdict) == SELECT_BACKEND {
+            // The transport header has been located, so this stage can select the backend.
             verdict = located::run::<F>(packet, arguments(verdict));
             if Verdict::is_final(verdict) {
                 return verdict;
@@ -90,22 +91,23 @@ fn run_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -
 /// of the one before names it. Returns the last packed [`Verdict`].
 #[inline(always)]
 fn run_admission_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
-    // Before a datagram starts a flow, look for its UDP session: first on this host, and then on others. For any
-    // protocol, `unrouted::steer` sends a new flow back to the VIP's owner if this host has no route to the client.
+    // Before a datagram starts a flow, look for its UDP session on this host (`resume`) and on others (`visit`).
+    // `unrouted::steer` sends a new flow back to the VIP's owner if this host has no route to the client. `visit` and
+    // `steer` take the whole verdict, which they return unchanged if they have nothing to do.
     if next_stage(verdict) == FIND_UDP_SESSION {
         verdict = resume::run::<F>(packet, arguments(verdict));
         if next_stage(verdict) == ADMIT_FLOW {
             verdict = unrouted::steer::<F>(packet, verdict);
         }
         if next_stage(verdict) == ADMIT_FLOW {
-            // Ask the other hosts.
             verdict = visit::run::<F>(packet, verdict);
         }
     } else if next_stage(verdict) == ADMIT_FLOW {
         verdict = unrouted::steer::<F>(packet, verdict);
     }
 
-    // This host is the VIP's owner, and a flow has come back that way. A service proxy such as kube-proxy gets it.
+    // This host owns the VIP, and the backend's host has sent a flow back for lack of a route. A service proxy such as
+    // kube-proxy gets it.
     if next_stage(verdict) == PROXY {
         verdict = unrouted::proxy::<F>(packet, arguments(verdict));
     }
@@ -123,7 +125,8 @@ fn run_admission_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdi
 #[inline(always)]
 fn run_remaining_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
     let is_slot_on_peer = next_stage(verdict) == TRY_NAT_THEN_PEER;
-    // A connection without a flow record may use NAT too, if it began before its Maglev slot moved.
+    // `NAT`: the selected backend needs NAT. The other two verdicts only look for an existing NAT flow, which may date
+    // from before a table change. They differ in who handles a miss: this host (`TRY_NAT_FLOW`), or a peer.
     if next_stage(verdict) == NAT || next_stage(verdict) == TRY_NAT_FLOW || is_slot_on_peer {
         // This stage takes the whole verdict, not only its arguments, because the stage name tells it whether it may
         // open a NAT flow.
@@ -131,7 +134,7 @@ fn run_remaining_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdi
         if Verdict::is_final(verdict) {
             return verdict;
         }
-        // There is no NAT flow, so the packet can go to the slot's peer.
+        // The NAT stage reports a miss as `TRY_HALF_OPEN`. The packet can then go to the peer.
         if is_slot_on_peer && next_stage(verdict) == TRY_HALF_OPEN {
             verdict = nat_miss::run::<F>(packet, arguments(verdict));
         }
@@ -140,6 +143,7 @@ fn run_remaining_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdi
     if next_stage(verdict) == ADMIT_NAT_FLOW {
         verdict = run_new_nat_flow_stages::<F>(packet, verdict);
     }
+    // No established or NAT flow matches, so search the half-open table, and then other hosts.
     if next_stage(verdict) == TRY_HALF_OPEN {
         verdict = run_unknown_connection_stages::<F>(packet, verdict);
     }
@@ -263,6 +267,7 @@ fn run_new_nat_flow_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut ve
         return verdict;
     }
 
+    // Admit the flow. Only the VIP's owner may translate, unless the VIP is routed to all hosts.
     verdict = nat_open::run::<F>(packet, arguments(verdict));
     // An admitted flow needs room in the NAT table.
     if next_stage(verdict) == SEARCH_NAT_PORT && !budget::reserve_entry(F::NAT_GROUP) {
@@ -278,17 +283,19 @@ fn run_new_nat_flow_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut ve
     }
 
     if next_stage(verdict) == RECORD_NAT_FLOW {
+        // Record the flow with the port that was found, and send its first packet.
         verdict = nat_begin::run::<F>(packet, arguments(verdict));
     }
     verdict
 }
 
-/// Counts a new flow for which the table has no room yet, and returns the packed verdict that drops it. That keeps the
-/// first-fragment flag of the packed verdict `word`.
+/// Counts a new flow for which the table has no room yet, and returns the packed verdict that drops it.
+///
+/// The flag `FIRST_FRAGMENT` of the previous `verdict` is kept, so that the stage that tracks fragments still runs.
 #[inline(always)]
-fn drop_over_budget(word: u64) -> u64 {
+fn drop_over_budget(verdict: u64) -> u64 {
     count::reason(Reason::FlowTableGrowing);
-    Verdict::done(Action::Drop).pack() | word & FIRST_FRAGMENT
+    Verdict::done(Action::Drop).pack() | verdict & FIRST_FRAGMENT
 }
 
 /// Runs the stages for a mid-connection packet that has no established flow here, until one of them handles it. They
@@ -298,19 +305,19 @@ fn run_unknown_connection_stages<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
     mut verdict: u64,
 ) -> u64 {
-    // First look for the connection in the half-open table.
+    // Despite its name, `stray` looks for the connection in this host's half-open table.
     verdict = stray::run::<F>(packet, arguments(verdict));
     if next_stage(verdict) == UNKNOWN_CONNECTION {
         // An upgrade may not have copied its record yet.
         verdict = uncopied::run::<F>(packet, arguments(verdict));
     }
     if next_stage(verdict) == UNKNOWN_CONNECTION {
-        // It may have gone back to the VIP's owner, for lack of a route to the client. This stage takes the whole
+        // The connection may be on the VIP's owner, if this host has no route to the client. This stage takes the whole
         // verdict, because it also serves new flows.
         verdict = unrouted::steer::<F>(packet, verdict);
     }
     if next_stage(verdict) == UNKNOWN_CONNECTION {
-        // It may be on a host that had its slot before.
+        // The connection may be on a host that an earlier Maglev table has selected for it.
         verdict = second_chance::run::<F>(packet, arguments(verdict));
     }
     verdict
@@ -325,8 +332,8 @@ fn run_no_frontend_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut ver
         verdict = egress_reply::run::<F>(packet, verdict);
     }
     if next_stage(verdict) == NO_FRONTEND {
-        // The verdict is unchanged if it is no such reply. This stage passes or rejects the packet, or names one of the
-        // stages below.
+        // The verdict is unchanged if it is no such reply. The stage for `unbalanced` ports passes or rejects the
+        // packet, or names one of the stages below.
         verdict = unbalanced::run::<F>(packet, verdict);
     }
 
@@ -339,7 +346,7 @@ fn run_no_frontend_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut ver
         }
     }
 
-    // At a Service address, only replies may reach the kernel.
+    // A Service address does not expose the host's other ports. Only replies to the host's own connections pass.
     if next_stage(verdict) == REPLIES_ONLY {
         verdict = guarded::run::<F>(packet, verdict);
     }

@@ -48,7 +48,7 @@ pub(super) fn handle<F: Family>(
     *checksum = type_delta.update(u16::from_ne_bytes(*checksum)).to_ne_bytes();
     *icmp_type = reply_type;
 
-    F::turn(ip);
+    F::swap_addresses(ip);
     F::set_ttl(ctx, ip, DEFAULT_TTL);
     swap_macs(ethernet);
 

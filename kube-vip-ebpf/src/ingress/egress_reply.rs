@@ -16,6 +16,8 @@ use crate::{count, maps};
 
 stage!(run[egress_reply4, egress_reply6, tc_egress_reply4, tc_egress_reply6] = raw(stage));
 
+/// Handles a reply to a Pod's outgoing connection, and returns a packed [`Verdict`]. Any other packet keeps the verdict
+/// `NO_FRONTEND`, so that the next stage gets it. The stage needs no argument.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::NO_FRONTEND).pack()
@@ -24,8 +26,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 /// Handles a reply to a connection that a Pod has opened with a VIP as its source. Each node owns blocks of 256 source
 /// ports, so the destination port identifies the node that has the connection.
 ///
-/// The reply is tunnelled to that node if necessary, and otherwise passed to nftables. Returns `None` if the packet
-/// cannot be such a reply.
+/// The reply is encapsulated if that node is reached by a tunnel. Otherwise it passes up to the kernel's nftables.
+/// Returns `None` if the packet cannot be such a reply.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();

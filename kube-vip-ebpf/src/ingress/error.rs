@@ -99,9 +99,9 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::NO_FRONTEND).pack()
 }
 
-/// Routes an ICMP error about a backend's reply, which arrives at the VIP, to that backend. If the flow is on this
-/// host, the error is rewritten and delivered; otherwise it is forwarded to the host that should have the flow, or
-/// dropped. Returns `None` if the error is invalid, or the quoted packet belongs to no frontend.
+/// Routes an ICMP error to the backend whose reply has caused it. The error arrives at the VIP, that reply's source. If
+/// the flow is on this host, the error is rewritten and delivered; otherwise it is forwarded to the host that should
+/// have the flow, or dropped. Returns `None` if the error is invalid, or the quoted packet belongs to no frontend.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -122,7 +122,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     // The error selects the same Maglev slot as the client's packets.
     let slot = pick::slot(frontend, balance::hash::<F>(frontend, client, vip, ports));
     let is_from_peer = agent::attempt_if_from_peer::<F>(icmp.ethernet, icmp.ip).is_some();
-    // An empty slot names no host to forward the error to.
+    // The error is not forwarded by its slot if a peer has already done that, or if the slot names this host or none.
     let is_handled_here = is_from_peer || slot.node() == THIS_NODE || !slot.is_some();
 
     // The flow may also have a record here if its slot has mapped to this host before.
@@ -141,6 +141,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
             return Some(Verdict::done(Action::Pass));
         }
 
+        // There is no record. Only if the slot has moved from this host to a peer does the error go on to that peer.
         if is_handled_here {
             return Some(handle_unknown_flow::<F>(
                 ctx,
@@ -168,7 +169,7 @@ fn rewrite_for_backend<F: Family>(
     let (backend_address, backend_port, backend_id) = F::record_parts(flow_record);
     let backend_port = backend_port.to_be_bytes();
     // The backend sees a substitute for the client's port if that has collided with another flow.
-    let client_port = match flow_record.new_client_port() {
+    let client_port = match flow_record.translated_client_port() {
         0 => *icmp.quoted_destination_port,
         substitute => substitute.to_be_bytes(),
     };
@@ -184,8 +185,9 @@ fn rewrite_for_backend<F: Family>(
     // The address changes twice: in the quoted header and in the outer header.
     let address_delta = F::icmp_checksum_delta(*vip, backend_address)
         .join(F::icmp_checksum_delta(*vip, backend_address));
-    // The kernel may hold a sum of the whole packet (`skb->csum`). The new ICMP checksum changes that sum by the
-    // opposite of `address_delta`, which is reported here. The address setters below report their own changes.
+    // The kernel may hold a sum of the whole packet (`skb->csum`), and must be told of each change to it. The ICMP
+    // checksum field falls by `address_delta`, and `checksum()` gives that negated value. The address setters below
+    // report their own changes. All other changes cancel out.
     ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
     let total_delta = address_delta.join(ports_delta).join(quoted_checksum_delta);
     *icmp.checksum = total_delta.update(u16::from_ne_bytes(*icmp.checksum)).to_ne_bytes();
@@ -209,17 +211,18 @@ fn handle_unknown_flow<F: Family>(
     frontend: &Frontend,
     is_from_peer: bool,
 ) -> Verdict {
-    // A peer may have reported that it has the flow. It needs the error for path MTU discovery. To prevent loops, the
-    // TTL must be that of a peer's first forwarding attempt, or an ordinary one (for which `mark::entry` gives the
-    // first attempt). `LAST` forbids the reporting peer to forward the error again.
+    // The peer that has the flow needs the error for path MTU discovery. To prevent loops, the error is passed on only
+    // if it has been forwarded just once, or has an ordinary TTL that is not nearly spent.
     let may_be_forwarded =
         F::ttl(ip) == mark::ttl(FIRST_ATTEMPT) || mark::entry(F::ttl(ip)) == FIRST_ATTEMPT;
+    // The attempt number `LAST` forbids that peer to forward the error again.
     if may_be_forwarded
         && !is_for_other_host(ctx, ethernet)
-        && let Some(report) = maps::get(F::strays(), flow)
+        && let Some(report) = maps::get(F::peer_reports(), flow)
         && let Some(verdict) =
             second_chance::send_to_peer::<F>(ctx, ethernet, ip, report.node as u16, mark::LAST)
     {
+        // This counts the packets that have followed a peer's report.
         count::reason(Reason::StrayLed);
         return verdict;
     }

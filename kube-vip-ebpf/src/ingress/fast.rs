@@ -85,8 +85,9 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         return with_affinity::<F>(ip, transport);
     }
 
-    // Peers mark the packets that they forward with a reserved TTL. A TTL just below that range may be such a packet in
-    // a routing loop, which the general path detects. Only a peer's first forwarding attempt is handled here.
+    // Peers give forwarded packets a TTL from a reserved range. Of the TTLs in or near that range, the fast path takes
+    // only one case: a known peer has forwarded the packet for the first time. The general path checks the rest for
+    // routing loops.
     let slot = if loops::is_near_reserved_ttl(F::ttl(ip)) {
         if !has_first_attempt_ttl::<F>(ip) || !agent::is_from_peer::<F>(ethernet, ip) {
             return decline();
@@ -94,8 +95,8 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         // The peer has selected this host, so an established flow needs no slot.
         Slot::NONE
     } else {
-        // If the agent may be gone, the general path checks each new flow, which may show that another program has
-        // taken over the VIP's route. The argument says whether the packet is a SYN.
+        // A new flow can show that another program has replaced the agent, which the general path checks. In this
+        // condition, a packet that is not UDP is a SYN.
         if (is_udp::<F>(ip) || transport[FLAGS] & SYN != 0)
             && abandoned::must_check_routes(!is_udp::<F>(ip))
         {
@@ -114,7 +115,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     // UDP, `transport[FLAGS]` is arbitrary, which does not matter because the cache has no UDP flows.
     let flow = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
     if transport[FLAGS] & (SYN | FIN | RST) == 0
-        && let Some(flow_record) = flow_cache::connection::<F>(&flow)
+        && let Some(flow_record) = flow_cache::find_connection::<F>(&flow)
     {
         let backend = rewrite::<F>(ctx, ip, transport, protocol::TCP, &flow_record);
         return Some(count_and_pass::<F>(ctx, ip, frontend, backend));
@@ -142,7 +143,7 @@ fn verdict_without_flow<F: Family>(
     flow: &F::Tuple,
     slot: Slot,
 ) -> Verdict {
-    // A packet with this reserved TTL comes from a peer, and not directly from a client.
+    // A peer sets this reserved TTL when it forwards a client's packet.
     let choice = if has_first_attempt_ttl::<F>(ip) {
         BackendChoice::new(
             frontend.flags,
@@ -162,7 +163,8 @@ fn verdict_without_flow<F: Family>(
         };
     }
 
-    // A local backend without source ranges, rate limit (`interval`) or missing routes needs no admission stage.
+    // A local backend without source ranges, rate limit or missing routes needs no admission stage. `interval` is the
+    // rate limit's time between new flows.
     let is_admitted = choice.slot.node() == THIS_NODE
         && !choice.has_source_ranges
         && frontend.interval == 0
@@ -173,7 +175,7 @@ fn verdict_without_flow<F: Family>(
         Verdict::admit_flow(choice)
     };
 
-    // The slot has moved, so the record of an earlier, closed connection may name another backend.
+    // If the slot has named other hosts before, the record of an earlier, closed connection may name another backend.
     if choice.slot.has_history() {
         record::remove_if_closed::<F>(flow);
     }
@@ -181,11 +183,13 @@ fn verdict_without_flow<F: Family>(
 }
 
 /// Sends a packet for a frontend with session affinity straight to the stage that selects its backend,
-/// [`balance`](super::balance). Returns `None` if it also needs the general path's earlier checks: its TTL may be a
-/// peer's mark, or the agent's routes must be watched.
+/// [`balance`](super::balance).
+///
+/// Returns `None` if the packet needs one of the general path's earlier checks. Those detect a routing loop by its TTL,
+/// and detect that another program has taken over a routed VIP.
 #[inline(always)]
 fn with_affinity<F: Family>(ip: &F::Header, transport: &plain::Transport) -> Option<Verdict> {
-    /// Any packet is treated like a SYN, for which the routes are watched most strictly.
+    /// A SYN is checked for a takeover most often, so treating each packet as one misses no check.
     const IS_SYN: bool = true;
 
     if loops::is_near_reserved_ttl(F::ttl(ip)) || abandoned::must_check_routes(IS_SYN) {
@@ -199,8 +203,10 @@ fn hash<F: Family>(frontend: &Frontend, ip: &F::Header, transport: &plain::Trans
     F::hash_flow(frontend.seed, F::source(ip), F::destination(ip), ports::<F>(ip, transport))
 }
 
+/// Whether the packet is a TCP SYN without ACK or RST.
 #[inline(always)]
 fn is_syn<F: Family>(ip: &F::Header, transport: &plain::Transport) -> bool {
+    // `FLAGS` is the offset of TCP's control bits. In a UDP packet, that byte is payload.
     transport[FLAGS] & (SYN | ACK | RST) == SYN && !is_udp::<F>(ip)
 }
 
@@ -223,20 +229,22 @@ fn forward<F: Family>(
 ) -> Option<Verdict> {
     if slot.has_history() {
         cold_path();
-        // The slot has moved, so the flow may still be on this host, or on one that has reported it.
+        // The slot has named other hosts before. The flow may still be on this host, or a peer may have reported that
+        // it has this UDP session.
         if slot.was_here() || (is_udp::<F>(ip) && visit::may_have_session_reports(frontend)) {
             return decline();
         }
     }
-    // Forwarding overwrites the TTL, and the peer delivers the packet with `DELIVERED_TTL`. That must not raise a lower
-    // TTL, so the general path handles those.
+    // The peer would deliver the packet with `DELIVERED_TTL`, which would raise a lower TTL. The general path avoids
+    // that.
     if F::ttl(ip) <= DELIVERED_TTL {
         return decline();
     }
 
     let node = or_decline!(maps::node(slot));
     let hop = F::hop(node);
-    // The general path handles other interfaces, flooded frames, and clients on the backend's host.
+    // Decline if the packet must leave by another interface, is not for this host's MAC address (`hop.source_mac`), or
+    // comes from a client on the backend's host.
     if hop.ifindex != ctx.ifindex()
         || !is_same_mac(&ethernet.dst_addr, &hop.source_mac.octets)
         || forward::is_client_on_node::<F>(ip, node)
@@ -261,7 +269,7 @@ fn forward<F: Family>(
         return decline();
     }
 
-    frame::set_addresses(ethernet, frame::addresses_of(hop));
+    frame::set_mac_pair(ethernet, frame::hop_mac_pair(hop));
     F::set_ttl(ctx, ip, mark::ttl(FIRST_ATTEMPT));
 
     let bytes = frame_length(ctx, F::total_length(ip));
@@ -282,16 +290,16 @@ fn deliver<F: Family>(
     flow: &F::Tuple,
     flow_record: &mut F::FlowRecord,
 ) -> Option<Verdict> {
-    let backend = if is_udp::<F>(ip) {
+    let backend_id = if is_udp::<F>(ip) {
         // The clock counts whole seconds. So the first datagram in each second takes the general path, which refreshes
         // the record's timestamp. That path also handles a backend that is out of service.
         if maps::clock() != flow_record.timestamp() || !deliver::is_in_service::<F>(flow_record) {
             return decline();
         }
-        // This returns the backend's id.
         rewrite::<F>(ctx, ip, transport, protocol::UDP, flow_record)
     } else {
-        // A closing segment, or a record with a closing or idle state, needs an update.
+        // A closing segment, or a record with FIN, RST or idle bits (`STATE`), needs an update. That update declines if
+        // the connection ended seconds ago.
         if transport[FLAGS] & (FIN | RST) != 0 || flow_record.flags() & STATE != 0 {
             cold_path();
             track_close(flow_record, transport[FLAGS])?;
@@ -301,7 +309,7 @@ fn deliver<F: Family>(
         }
         rewrite::<F>(ctx, ip, transport, protocol::TCP, flow_record)
     };
-    Some(count_and_pass::<F>(ctx, ip, frontend, backend))
+    Some(count_and_pass::<F>(ctx, ip, frontend, backend_id))
 }
 
 /// Counts a packet that was rewritten for a local backend, and passes it to the kernel.
@@ -344,16 +352,16 @@ fn track_close(flow_record: &mut impl Record, bits: u8) -> Option<()> {
 fn rewrite<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
-    transport: &mut plain::Transport,
+    header_bytes: &mut plain::Transport,
     protocol: u8,
     flow_record: &F::FlowRecord,
 ) -> u32 {
-    // A partial (offloaded) checksum equals the sum of the pseudo-header. `Transport::plain` compares the two.
+    // An offloaded checksum must be updated in another way. It is recognised by being equal to the pseudo-header's sum.
     let transport_length = F::total_length(ip).wrapping_sub(size_of::<F::Header>() as u32) as u16;
     let pseudo_header = F::pseudo(F::source(ip), F::destination(ip), protocol, transport_length);
 
-    let ports = Ports { protocol, ..ports::<F>(ip, transport) };
-    let transport = Transport::plain(ctx, pseudo_header, ports, transport);
+    let ports = Ports { protocol, ..ports::<F>(ip, header_bytes) };
+    let transport = Transport::plain(ctx, pseudo_header, ports, header_bytes);
     // The last argument says whether a peer has forwarded the packet, as its reserved TTL shows.
     deliver::rewrite::<F>(ctx, ip, transport, flow_record, has_first_attempt_ttl::<F>(ip))
 }

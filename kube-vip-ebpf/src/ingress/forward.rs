@@ -29,12 +29,13 @@ pub struct Target {
 }
 
 impl Target {
+    /// Targets the slot's backend on the slot's own host. Node 0 stands for that host.
     #[inline(always)]
     pub(super) const fn of(slot: Slot) -> Self {
         Self { slot, node: 0 }
     }
 
-    /// For the slot's backend by way of `node`.
+    /// Targets the slot's backend, but sends the packet to `node` instead of the slot's own host.
     #[inline(always)]
     pub(super) const fn via(node: u16, slot: Slot) -> Self {
         Self { slot, node }
@@ -45,7 +46,7 @@ impl Target {
         self.slot.backend()
     }
 
-    /// The index into `NODES`.
+    /// Returns the index into `NODES` of the host to send to. A stored 0 stands for the slot's own host.
     #[inline(always)]
     pub(super) fn node(self) -> u32 {
         if self.node == 0 { maps::node_index(self.slot) } else { self.node.into() }
@@ -60,6 +61,7 @@ impl TunnelTarget {
         slot.to_bits() as u64 | (self.attempt as u64) << 32 | (node as u64) << 40
     }
 
+    /// Unpacks the slot (bits 0–31), the attempt number (bits 32–39) and the node (bits 40–55).
     #[inline(always)]
     pub const fn unpack(word: u64) -> Self {
         let target = Target { slot: Slot::from_bits(word as u32), node: (word >> 40) as u16 };
@@ -70,15 +72,14 @@ impl TunnelTarget {
 /// Forwards the packet to the peer that has its chosen backend, or drops it if that peer is unreachable or has routed
 /// it back. If the backend's replies would bypass our eBPF programs there, the verdict names the NAT stage instead.
 ///
-/// `may_be_translated` says that an older NAT flow may exist, which is checked first if the slot was on this host
-/// before.
+/// With `may_have_nat_entry`, this host first looks for an older NAT flow, if it has served the slot before.
 #[inline(always)]
 pub(super) fn handle<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
     choice: BackendChoice,
-    may_be_translated: bool,
+    may_have_nat_entry: bool,
 ) -> Verdict {
     let node = maps::node(choice.slot);
     let Some(node) = node.filter(|node| F::hop(node).ifindex != 0) else {
@@ -89,14 +90,15 @@ pub(super) fn handle<F: Family>(
     // `hop.way` says how the node is reached: on our link, by a tunnel, or by NAT if it has no agent. A frame from the
     // node's MAC address normally comes from a client on that node, whatever its IP address.
     let is_from_node = hop.way == LINK && hop.mac.octets == ethernet.src_addr;
-    // This TTL shows instead that the node does not know the VIP yet, and has routed our own packet back. The packet is
-    // dropped, and the client retries.
+    // A node that does not know the VIP yet routes our forwarded packet back, which leaves `RETURNED_TTL`. That packet
+    // is dropped, and the client retries.
     if is_from_node && F::ttl(ip) == mark::RETURNED_TTL {
         return drop_and_log(ctx, Reason::BackToSender, ethernet.src_addr);
     }
 
-    // NAT is needed if the node has no agent, if the client runs on that node, or if the client came through a
-    // secondary interface (a side device) to which the node may have no route.
+    // The node's eBPF programs normally restore the VIP in replies. NAT is needed if it has none, or if the client runs
+    // on that node, where replies bypass them. NAT is also needed if the client came through a secondary interface of
+    // this host (a side device), because the node may have no route to that client.
     if hop.way == NAT
         || is_from_node
         || is_client_on_node::<F>(ip, node)
@@ -104,7 +106,7 @@ pub(super) fn handle<F: Family>(
     {
         return Verdict::nat(choice);
     }
-    if may_be_translated && choice.slot.was_here() {
+    if may_have_nat_entry && choice.slot.was_here() {
         return Verdict::try_nat_then_peer(choice);
     }
     to_next_hop::<F>(ctx, ethernet, ip, hop, Target::of(choice.slot))
@@ -144,12 +146,12 @@ pub(super) fn to_next_hop<F: Family>(
         return Verdict::done(drop_for_other_host());
     }
 
-    // An expired TTL shares its counter with NAT.
+    // Drop a packet whose TTL has expired. NAT uses the same drop counter.
     if mark::is_spent(F::ttl(ip)) {
         return drop_and_log(ctx, Reason::NatTtlExceeded, ethernet.src_addr);
     }
-    // The packet gets a reserved TTL that counts the forwarding attempts. `mark::entry` gives the initial count. A peer
-    // that is not on our link is reached by a tunnel.
+    // A peer that is not on our link is reached by a tunnel. On both paths, the packet gets a reserved TTL that counts
+    // how often it is passed on. `mark::entry` gives the initial count.
     if hop.way != LINK {
         return Verdict::tunnel(TunnelTarget { target, attempt: mark::entry(F::ttl(ip)) });
     }

@@ -3,7 +3,7 @@
 //!
 //! Later fragments do not appear in the traffic counters.
 
-use kube_vip_common::fragment::{ARRIVED, Fate, FragmentKey};
+use kube_vip_common::fragment::{ARRIVED as INCOMING, Fate as FragmentRecord, FragmentKey};
 use kube_vip_common::growth::Group;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::{PROXIED, VIRTUAL, Vip};
@@ -25,10 +25,11 @@ use crate::packet::Packet;
 stage!(remember[remember4, remember6, tc_remember4, tc_remember6] = raw(first_fragment));
 stage!(follow[follow4, follow6, tc_follow4, tc_follow6] = raw(later_fragment));
 
-/// Saves the fragment key before the first fragment is rewritten.
+/// Saves the key of an incoming first fragment before its addresses are rewritten. A later stage records the fragment's
+/// verdict under that key, for the packet's later fragments.
 #[inline(always)]
 pub(super) fn save_key<F: Family>(ip: &F::Header, id: u32) {
-    maps::save_fragment_key(F::fragment_key(F::source(ip), F::destination(ip), id, ARRIVED));
+    maps::save_fragment_key(F::fragment_key(F::source(ip), F::destination(ip), id, INCOMING));
 }
 
 /// Records how a packet's first fragment was handled, so that later fragments, which have no ports, can be treated the
@@ -63,15 +64,16 @@ fn record_first_fragment<F: Family>(
     let _ether_type = cursor.take::<[u8; 2]>()?;
     let ip = cursor.take::<F::Header>()?;
 
-    // Record nothing for dropped, unrelated (`Action::Next`) or rejected packets: later fragments must not trigger more
-    // errors.
+    // Record nothing for packets that are dropped, unrelated (`Action::Next`), or refused with an RST or ICMP error.
+    // Later fragments must not trigger more errors.
     let unrecorded_verdicts =
         [Action::Drop, Action::Next].map(|action| Verdict::done(action).pack());
     if unrecorded_verdicts.contains(&verdict) || Verdict::is_refusal(verdict) {
         return None;
     }
 
-    // Unmodified fragments to a host address pass anyway and need no entry.
+    // No entry is needed if the fragment passes, with its destination unchanged, to an address that is not a VIP. Its
+    // later fragments pass anyway.
     if verdict == Verdict::done(Action::Pass).pack()
         && F::bytes(&key.destination) == F::destination(ip)
         && maps::vip(&key.destination).is_none_or(|vip| vip.flags & VIRTUAL == 0)
@@ -79,7 +81,7 @@ fn record_first_fragment<F: Family>(
         return None;
     }
 
-    let first_fragment_record = Fate {
+    let first_fragment_record = FragmentRecord {
         verdict,
         source: F::address(F::source(ip)),
         destination: F::address(F::destination(ip)),
@@ -115,27 +117,27 @@ fn follow_first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Optio
         return None;
     }
 
-    let Some(vip) = maps::vip(&F::address(F::destination(ip))) else {
+    let Some(address_entry) = maps::vip(&F::address(F::destination(ip))) else {
         return Some(NOT_OURS);
     };
     if is_for_other_host(ctx, ethernet) {
         return Some(PASS);
     }
 
-    let key = F::fragment_key(F::source(ip), F::destination(ip), cursor.fragment, ARRIVED);
+    let key = F::fragment_key(F::source(ip), F::destination(ip), cursor.fragment, INCOMING);
     // The record holds the first fragment's verdict, and its addresses and TTL after rewriting.
     let Some(first_fragment_record) = maps::first_fragment_record(&FragmentKey::from_words(key))
     else {
-        // The kernel reassembles unknown fragments if the address is not a VIP (`VIRTUAL`), or if a service proxy has
-        // some of its ports (`PROXIED`).
-        if vip.flags & (VIRTUAL | PROXIED) != VIRTUAL {
+        // An unknown fragment is dropped only at a VIP (`VIRTUAL`) that has no ports at a service proxy (`PROXIED`). At
+        // our other addresses, the kernel reassembles it.
+        if address_entry.flags & (VIRTUAL | PROXIED) != VIRTUAL {
             return Some(NOT_OURS);
         }
         count::reason(Reason::Fragment);
         return None;
     };
 
-    if could_loop_between_tunnels::<F>(ethernet, ip, &first_fragment_record, vip) {
+    if could_loop_between_tunnels::<F>(ethernet, ip, &first_fragment_record, address_entry) {
         count::reason(Reason::BackToSender);
         return None;
     }
@@ -146,10 +148,11 @@ fn follow_first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Optio
         let [[d0, d1, d2, d3], [d4, d5, s0, s1], [s2, s3, s4, s5]] =
             first_fragment_record.link.map(u32::to_ne_bytes);
         let next_mac = [d0, d1, d2, d3, d4, d5];
-        // The fragment may go back to its sender only if that certainly forms no loop. `mark_progress` changes nothing:
-        // it compares the forwarding attempts that the two TTLs encode.
+        // The fragment may go back to its sender only if that certainly forms no loop. Peers count in the TTL how often
+        // they pass a packet on, and `mark_progress` tests whether that count would advance.
         if next_mac == ethernet.src_addr
-            && mark_progress(F::ttl(ip).into(), first_fragment_record.ttl, vip.owner) != CANNOT_LOOP
+            && mark_progress(F::ttl(ip).into(), first_fragment_record.ttl, address_entry.owner)
+                != CANNOT_LOOP
         {
             count::reason(Reason::BackToSender);
             return None;
@@ -169,7 +172,7 @@ fn follow_first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Optio
 fn could_loop_between_tunnels<F: Family>(
     ethernet: &EthHdr,
     ip: &F::Header,
-    first_fragment_record: &Fate,
+    first_fragment_record: &FragmentRecord,
     vip: &Vip,
 ) -> bool {
     if first_fragment_record.verdict & STAGE_MASK != TUNNEL
@@ -178,15 +181,20 @@ fn could_loop_between_tunnels<F: Family>(
         return false;
     }
 
-    // Peers count their attempts to forward a packet in a reserved range of TTLs, the TTL mark. `mark_progress` checks
-    // whether that count would advance. It needs the owner, because some packets return to it on purpose.
+    // Peers count in the TTL how often they pass a packet on, and `mark_progress` tests whether that count would
+    // advance. It makes an exception for a packet that goes back to the VIP's owner for lack of a route to the client.
     let next_ttl = mark::ttl(TunnelTarget::unpack(first_fragment_record.verdict).attempt);
     mark_progress(F::ttl(ip).into(), next_ttl.into(), vip.owner) == COULD_LOOP
 }
 
 /// Gives a fragment the addresses and the TTL that the first fragment of its packet had after rewriting.
 #[inline(always)]
-fn rewrite_ip_header<F: Family>(ctx: impl Hook, ip: &mut F::Header, first_fragment_record: &Fate) {
+fn rewrite_ip_header<F: Family>(
+    ctx: impl Hook,
+    ip: &mut F::Header,
+    first_fragment_record: &FragmentRecord,
+) {
+    // `F::bytes` converts a stored address to this IP version's type.
     let source = F::bytes(&first_fragment_record.source);
     let destination = F::bytes(&first_fragment_record.destination);
     if source != F::source(ip) {
@@ -208,29 +216,33 @@ const COULD_LOOP: u32 = 0;
 const UNCERTAIN: u32 = 1;
 const CANNOT_LOOP: u32 = 2;
 
-/// Checks whether forwarding a fragment again could form a loop. Peers count forwarding attempts in a reserved TTL
-/// range, so this compares the counts in `arrived_ttl` and `next_ttl`. `owner` is the node index of the VIP's owner.
+/// Tests whether forwarding a fragment again could form a loop. Peers count forwarding attempts in a reserved TTL range
+/// (the "mark"), so this compares the counts in `arrived_ttl` and `next_ttl`. `owner` is the node index of the VIP's
+/// owner.
 ///
 /// Returns [`CANNOT_LOOP`] if the fragment certainly makes progress, [`COULD_LOOP`] if two hosts could bounce it
 /// forever, and otherwise [`UNCERTAIN`]. As a global function, it is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mark_progress(arrived_ttl: u32, next_ttl: u32, owner: u32) -> u32 {
-    let Some(arrived) = mark::position(arrived_ttl as u8) else { return UNCERTAIN };
-    let Some(next) = mark::position(next_ttl as u8) else { return UNCERTAIN };
+    let Some(arrived_count) = mark::position(arrived_ttl as u8) else { return UNCERTAIN };
+    let Some(next_count) = mark::position(next_ttl as u8) else { return UNCERTAIN };
 
-    // Two kinds of packets go back on purpose. First, a host without a route to the client returns them to the VIP's
-    // owner.
-    let returns_to_owner = (arrived, next) == (FIRST_ATTEMPT, unrouted::RETURNED)
+    // A host without a route to the client sends packets back to the VIP's owner on purpose.
+    let returns_to_owner = (arrived_count, next_count)
+        == (FIRST_ATTEMPT, unrouted::RETURNED_TO_OWNER)
         && owner != node::THIS_NODE.into()
         && maps::lacks_routes();
-    // Second, a datagram that was sent here to look for its UDP session (a visit) returns with its count lowered by
-    // one. Otherwise the count must advance by two, because a peer's kernel lowers it by one when it routes a packet
-    // back.
-    if returns_to_owner || visit::is_return(arrived, next) || next > arrived + 1 {
+    // So does a host that was asked for a UDP session and lacks it (`visit::is_return`). Any other packet must gain two
+    // counts to be safe, because a peer's kernel takes one away when it routes the packet back.
+    if returns_to_owner
+        || visit::is_return(arrived_count, next_count)
+        || next_count > arrived_count + 1
+    {
         CANNOT_LOOP
-    } else if next > arrived && !visit::is_visit(next) {
-        // The count advances by one. For a visit that would be too little, because its return undoes that step.
+    } else if next_count > arrived_count && !visit::is_visit(next_count) {
+        // The count advances by one. That is not enough for a datagram that asks a host for its session, since it comes
+        // back with one less.
         UNCERTAIN
     } else {
         COULD_LOOP

@@ -27,11 +27,12 @@ const OFFSET_LIMIT: u64 = 1 << 14;
 const PROTOCOL_SHIFT: u32 = 32;
 
 impl TransportOffset {
-    /// The location of the header at the cursor.
+    /// Locates the transport header at the cursor. The stored offset is the length of the IP options or extension
+    /// headers.
     #[inline(always)]
     pub(super) fn of<F: Family>(protocol: u8, cursor: &Cursor<'_>, ctx: impl Hook) -> Self {
-        let fixed = size_of::<EthHdr>() + size_of::<F::Header>();
-        Self { protocol, offset: (cursor.offset(ctx) - fixed) as u64 }
+        let fixed_headers_length = size_of::<EthHdr>() + size_of::<F::Header>();
+        Self { protocol, offset: (cursor.offset(ctx) - fixed_headers_length) as u64 }
     }
 
     /// The location in a [plain](crate::plain) packet.
@@ -84,6 +85,8 @@ impl<H: Hook> Frame for InlineExtensions<H> {
     }
 }
 
+/// Finds the TCP or UDP header, and returns its packed [`TransportOffset`], or 0 if there is none. The stage needs no
+/// argument.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     find::<F>(packet).map_or(0, TransportOffset::to_bits)
@@ -98,7 +101,7 @@ fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
 
-    // The wrapper has the extension headers walked inline, because one more call would exceed the stack.
+    // `InlineExtensions` avoids a function call for IPv6 extension headers, for which there is no stack left.
     match F::skip_to_payload(InlineExtensions(ctx), ip, &mut cursor).protocol() {
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
             Some(TransportOffset::of::<F>(protocol, &cursor, ctx))
@@ -107,17 +110,19 @@ fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset
     }
 }
 
-/// Parses the Ethernet, IP and transport headers of a TCP or UDP packet. [`run`] finds the offset of the last one.
+/// Parses the Ethernet, IP and transport headers of a TCP or UDP packet.
 #[inline(always)]
 pub(super) fn headers<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,
 ) -> Option<Headers<'a, F>> {
+    // This module's global function skips options and extension headers. It returns the transport header's protocol and
+    // offset in one word.
     let packed_offset = run::<F>(packet, NO_ARGUMENT);
     headers_at::<F>(packet, packed_offset)
 }
 
-/// Parses the headers of a TCP or UDP packet. `packed_offset` is the location of its transport header as [`run`]
-/// returns it, or 0 if there is none.
+/// Parses the headers of a TCP or UDP packet. `packed_offset` has the protocol and offset of its transport header, as
+/// [`run`] returns them. The value 0 means that there is no such header, and whatever is parsed for it is discarded.
 #[inline(always)]
 pub(super) fn headers_at<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,

@@ -14,15 +14,16 @@ stage!(run[located4, located6, tc_located4, tc_located6] = raw(stage));
 /// Flag in the stage's argument, above the packed [`TransportOffset`]: the packet was decapsulated.
 pub(super) const FROM_TUNNEL: u64 = 1 << 40;
 
-/// Entry point of the stage that selects a backend. `word` packs the location of the transport header, and whether the
-/// packet came out of a tunnel. Returns a packed [`Verdict`].
+/// Selects the backend for a packet. `arguments` packs the location of the transport header, and whether the packet
+/// came out of a tunnel. Returns a packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let offset = TransportOffset::from_bits(word);
-    let arrival = if word & FROM_TUNNEL == 0 { Arrival::Link } else { Arrival::Tunnel };
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, arguments: u64) -> u64 {
+    let offset = TransportOffset::from_bits(arguments);
+    let arrival = if arguments & FROM_TUNNEL == 0 { Arrival::Link } else { Arrival::Tunnel };
 
     // A packet with a truncated header matches no frontend.
     let verdict = handle::<F>(packet, offset, arrival).unwrap_or(Verdict::NO_FRONTEND).pack();
+    // NAT cannot rewrite SCTP ports, so an SCTP packet that would need it is refused.
     if offset.is_sctp() { without_nat(verdict) } else { verdict }
 }
 

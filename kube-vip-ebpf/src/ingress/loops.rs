@@ -41,9 +41,10 @@ pub struct Repeats {
     arrivals: u32,
 }
 
-/// Whether the TTL is in the range with which peers mark forwarded packets, or was before it passed some routers.
+/// Whether a peer may have forwarded a packet with this TTL, either directly or through up to `MAX_ROUTERS` routers.
 #[inline(always)]
 pub(super) fn is_near_reserved_ttl(ttl: u8) -> bool {
+    // Peers use the reserved TTLs from `mark::ttl(0)` to `mark::ttl(POSITIONS - 1)`, and each router subtracts one.
     (mark::ttl(0) - MAX_ROUTERS..=mark::ttl(mark::POSITIONS - 1)).contains(&ttl)
 }
 
@@ -62,10 +63,12 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
     if !is_near_reserved_ttl(F::ttl(ip)) || agent::is_from_peer::<F>(ethernet, ip) {
         return verdict;
     }
+    // The map also has fixed host addresses. Only those with the flag `VIRTUAL` are VIPs.
     if maps::vip(&F::address(F::destination(ip))).is_none_or(|vip| vip.flags & VIRTUAL == 0) {
         return verdict;
     }
 
+    // `count_arrival` returns 1 once the same payload has arrived too often, and otherwise 0.
     let is_looping = count_arrival(hash_payload(&mut cursor)) != 0;
     if !is_looping {
         return verdict;

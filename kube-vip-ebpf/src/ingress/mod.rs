@@ -185,7 +185,7 @@ fn general_path(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
     };
 
     trace::verdict(packet, action);
-    capture::verdict(packet, action);
+    capture::finish(packet, action);
     if tags != 0 && action != Action::Drop {
         // `push` returns the number of the same action, or that of a drop if it fails.
         return Action::from_number(vlan::push(packet, tags, action as u32).into());

@@ -16,7 +16,7 @@ use super::{
     is_for_other_host, is_unicast, locate,
 };
 use crate::family::{Family, Link, NatEntry as _, NatState};
-use crate::frame::{addresses, addresses_of, is_for_source_mac_of, reversed, set_addresses};
+use crate::frame::{hop_mac_pair, is_addressed_to_sender_of, mac_pair, reversed, set_mac_pair};
 use crate::hook::Hook;
 use crate::packet::{Packet, frame_length};
 use crate::{count, event, handshake, maps, record};
@@ -26,9 +26,11 @@ stage!(run[nat4, nat6, tc_nat4, tc_nat6] = raw(stage));
 /// The argument of `NatEntry::ports` where only the port numbers are used.
 const UNUSED_PROTOCOL: u8 = 0;
 
+/// Translates a client's packet of an existing NAT flow, or names the stage that continues without one. Takes and
+/// returns a packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let verdict = handle::<F>(packet, word);
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, previous_verdict: u64) -> u64 {
+    let verdict = handle::<F>(packet, previous_verdict);
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
@@ -51,7 +53,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, previous_verdict: u64) 
     let mut former_port = 0;
     if let Some(entry) = F::nat_entry(&flow) {
         if is_stale::<F>(entry, &transport) {
-            // The new connection tries the old one's NAT port first.
+            // The new connection tries the old one's NAT port first. Only the port number is read, so any protocol will
+            // do.
             if transport.opens_connection {
                 former_port = entry.ports(UNUSED_PROTOCOL).source;
             }
@@ -65,8 +68,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, previous_verdict: u64) 
         }
     }
 
-    // Only a first packet whose backend needs NAT may open a flow. The others came here just to look for an existing
-    // one.
+    // No usable flow is left; `translate_existing` also returns `None` if the flow's other direction is gone. A packet
+    // may not open a new flow if the previous stage has only asked for a lookup, or if it is in mid-connection.
     let cannot_open = Verdict::is_try_nat_flow(previous_verdict)
         || Verdict::is_try_nat_then_peer(previous_verdict)
         || is_mid_connection;
@@ -77,8 +80,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, previous_verdict: u64) 
     })
 }
 
-/// Whether the replies of the NAT flow in `entry` can no longer reach the client, because the VIP has moved to another
-/// host. That is checked only for a packet that a peer has sent here in search of its connection (a second chance).
+/// Whether the replies of the NAT flow in `entry` can no longer reach the client, because the VIP has moved away from
+/// this host. That is checked only for a packet that a peer has sent here in search of its connection.
 #[inline(always)]
 fn is_cut_off_from_replies<F: Family>(
     ethernet: &EthHdr,
@@ -90,12 +93,14 @@ fn is_cut_off_from_replies<F: Family>(
         return false;
     }
 
-    // The entry's link has the MAC address of the backend's next hop. If that has sent this frame, the backend's host
-    // is the VIP's new owner. Its kernel drops our translated packets, whose source is the VIP, a local address there.
-    let is_backend_on_new_owner = is_for_source_mac_of(entry.link().addresses, addresses(ethernet));
+    // If the frame has come from the next hop to the backend, then the backend's own host is the VIP's new owner. Its
+    // kernel would drop our translated packets, because their source, the VIP, is a local address there.
+    let is_backend_on_new_owner =
+        is_addressed_to_sender_of(entry.link().addresses, mac_pair(ethernet));
     // If the flow's NAT source is the VIP, replies arrive at the new owner. That host can translate them only with a
     // copy of the flow.
     let lacks_copy = entry.source() == F::destination(ip) && !maps::replicates_flows();
+    // Both cases matter only once the VIP's traffic has left this host.
     (is_backend_on_new_owner || lacks_copy) && !agent::receives_traffic_for::<F>(F::destination(ip))
 }
 
@@ -137,15 +142,16 @@ pub(super) fn translate_existing<F: Family>(
         return Some(verdict);
     }
 
-    let state = nat::next(entry.tracking().state, entry.is_reply(), transport.tcp_flags);
+    let new_state = nat::next(entry.tracking().state, entry.is_reply(), transport.tcp_flags);
     // The entries are renewed only if the state has changed, or the clock has advanced.
-    if (NatState { state, seen: maps::clock() }) != entry.tracking() {
+    if (NatState { state: new_state, seen: maps::clock() }) != entry.tracking() {
         // The calls below are not inlined, so the choice is passed as one word.
         let packed_choice = choice.map_or(FOR_REPLY, BackendChoice::pack);
         if choice.is_some() {
+            // This compares the client's next hop with the recorded one, and tells the agent if they differ.
             report_changed_client_hop::<F>(ctx, ethernet, flow, packed_choice);
         }
-        if !renew::<F>(ctx, ethernet, flow, packed_choice, state.into()) {
+        if !renew::<F>(ctx, ethernet, flow, packed_choice, new_state.into()) {
             return None;
         }
     }
@@ -156,9 +162,9 @@ pub(super) fn translate_existing<F: Family>(
 /// Sentinel passed instead of a packed [`BackendChoice`] for replies.
 const FOR_REPLY: u64 = u64::MAX;
 
-/// Stores the connection `state` and the current time in both entries of a NAT flow; a client's packet also refreshes
-/// the next hop to the backend, and sets that to the client if it is unknown. If the opposite entry is gone, deletes
-/// the flow and returns false.
+/// Stores the connection `state` and the current time in both entries of a NAT flow. A client's packet also updates the
+/// next hop to the backend, and fills in a missing next hop to the client. If the opposite entry is gone, deletes the
+/// flow and returns false.
 ///
 /// `packed_choice` is a client packet's [`BackendChoice`], or [`FOR_REPLY`]. Not inlined, to save the caller's stack.
 #[inline(never)]
@@ -193,9 +199,9 @@ fn renew<F: Family>(
         }
     }
 
-    // Only a client's packet refreshes the next hops, and normally only if its entry's timestamp is older than the
-    // clock. Steady replies would always keep that timestamp current. So a reply that is the first in a new second sets
-    // the client's entry to the second before.
+    // The caller skips this function while an entry's state and timestamp are current. If replies always kept the
+    // client's entry current, no client packet would get here to update the next hops. So the first reply in each
+    // second leaves that entry one second behind.
     let lag_seconds =
         u32::from(packed_choice == FOR_REPLY && tracking.seen != entry.tracking().seen);
     F::nat_update(flow, tracking, to_backend);
@@ -243,20 +249,20 @@ fn report_changed_client_hop<F: Family>(
     }
 }
 
-/// Counts a drop and returns its verdict if the packet must not be sent on to the next hop `link`: the switch has
+/// Counts a drop and returns its verdict if the packet must not be sent on to the next hop `next_hop`: the switch has
 /// flooded a frame for another host, or the TTL has expired. Otherwise returns `None`.
 #[inline(always)]
 pub(super) fn drop_if_unforwardable<F: Family>(
     ctx: impl Hook,
     ethernet: &EthHdr,
     ip: &F::Header,
-    link: &Link,
+    next_hop: &Link,
 ) -> Option<Verdict> {
-    // A switch may flood a frame to all hosts. Only the host that it is addressed to may forward it. If the frame has
-    // arrived on the interface that it will leave by, the source in `link` is this host's MAC address, which saves a
-    // map lookup. The kernel may also accept other addresses as its own, as on a bond.
-    let is_flooded = if link.ifindex == ctx.ifindex() {
-        !is_for_source_mac_of(addresses(ethernet), link.addresses) && !ctx.is_for_host()
+    // A switch may flood a frame to all hosts. Only the host that it is addressed to may forward it. On the outgoing
+    // interface, `next_hop` already has this host's MAC address as its sender, which saves a map lookup. The kernel may
+    // also accept other addresses as its own, as on a bond.
+    let is_flooded = if next_hop.ifindex == ctx.ifindex() {
+        !is_addressed_to_sender_of(mac_pair(ethernet), next_hop.addresses) && !ctx.is_for_host()
     } else {
         is_for_other_host(ctx, ethernet)
     };
@@ -286,9 +292,9 @@ pub(super) fn translate_and_send<F: Family>(
     let ports = entry.ports(transport.ports.protocol);
     transport.translate(ctx, ports.source, ports.destination, address_delta);
 
-    let bytes = frame_length(ctx, F::total_length(ip));
+    let frame_bytes = frame_length(ctx, F::total_length(ip));
     F::translate(ctx, ip, entry.source(), entry.destination(), next_ttl(F::ttl(ip)), address_delta);
-    transmit::<F>(ctx, ethernet, entry, bytes)
+    transmit::<F>(ctx, ethernet, entry, frame_bytes)
 }
 
 /// Counts a translated packet and sends it to its next hop.
@@ -300,7 +306,7 @@ pub(super) fn transmit<F: Family>(
     bytes: u64,
 ) -> Verdict {
     let link = entry.link();
-    set_addresses(ethernet, link.addresses);
+    set_mac_pair(ethernet, link.addresses);
 
     if entry.is_reply() {
         count::replied(entry.backend(), ctx.segments(), bytes);
@@ -314,7 +320,10 @@ pub(super) fn transmit<F: Family>(
     Verdict::redirect(link.ifindex)
 }
 
-/// Decrements the TTL, avoiding the mark range so that the packet is not mistaken for a peer's.
+/// Returns the TTL for a translated packet, which is normally one less.
+///
+/// Peers mark the packets that they forward with TTLs from a reserved range, for which `mark::position` is `Some`. A
+/// packet that has or would get such a TTL leaves with `DEFAULT_TTL`, so that it is not mistaken for a peer's.
 #[inline(always)]
 pub(super) fn next_ttl(ttl: u8) -> u8 {
     let next = ttl.wrapping_sub(1);
@@ -339,9 +348,11 @@ pub(super) fn remove_flow<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
 /// slot now has another backend. Backends are compared by address, because their ids are reused.
 #[inline(always)]
 fn link_to_backend<F: Family>(choice: BackendChoice, entry: &F::Nat) -> Link {
-    // The key is only built for its first two words, which are the backend's address.
-    let [high, low, _] = F::frontend_key(entry.destination(), entry.ports(UNUSED_PROTOCOL));
-    let node = maps::NODES.get(node_of_address(choice.slot.to_bits(), high, low));
+    // Get the backend's address as two words. They are the start of a frontend key, whose port is not needed.
+    let [address_high, address_low, _] =
+        F::frontend_key(entry.destination(), entry.ports(UNUSED_PROTOCOL));
+    // `node_of_address` gives the slot's node if the slot's backend has that address, and otherwise an invalid index.
+    let node = maps::NODES.get(node_of_address(choice.slot.to_bits(), address_high, address_low));
     node.map_or(Link::UNKNOWN, |node| link_of(F::hop(node)))
 }
 
@@ -359,14 +370,14 @@ extern "C" fn node_of_address(slot: u32, high: u64, low: u64) -> u32 {
 
 #[inline(always)]
 pub(super) fn link_of(hop: &Hop) -> Link {
-    Link { ifindex: hop.ifindex, addresses: addresses_of(hop) }
+    Link { ifindex: hop.ifindex, addresses: hop_mac_pair(hop) }
 }
 
 /// Returns the next hop for replies to the client: the frame's interface, with its MAC addresses swapped. It is unknown
 /// (interface index 0) if a peer has forwarded the frame, or the frame is not unicast.
 #[inline(always)]
 pub(super) fn client_link(ctx: impl Hook, ethernet: &EthHdr, choice: BackendChoice) -> Link {
-    let addresses = reversed(addresses(ethernet));
+    let addresses = reversed(mac_pair(ethernet));
     let is_direct = !choice.is_from_peer() && is_unicast(ethernet);
     let ifindex = if is_direct { maps::bond_bridge_or_self(ctx.ifindex()) } else { 0 };
     Link { ifindex, addresses }

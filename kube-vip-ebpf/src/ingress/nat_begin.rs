@@ -16,9 +16,11 @@ use crate::{count, handshake, record};
 
 stage!(run[nat_begin4, nat_begin6, tc_nat_begin4, tc_nat_begin6] = raw(stage));
 
+/// Records a new NAT flow and sends its first packet. `arguments` packs the chosen backend and the reserved SNAT port.
+/// Returns a packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let verdict = handle::<F>(packet, BackendChoice::unpack(word), Verdict::port(word));
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, arguments: u64) -> u64 {
+    let verdict = handle::<F>(packet, BackendChoice::unpack(arguments), Verdict::port(arguments));
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
@@ -32,7 +34,7 @@ fn handle<F: Family>(
     port: u16,
 ) -> Option<Verdict> {
     const INITIAL_STATE: u16 = 0;
-    const IS_REPLY: bool = false;
+    const FROM_CLIENT: bool = false;
 
     let ctx = packet.context();
     // Find the transport header. Its offset and protocol are packed into one word.
@@ -42,7 +44,7 @@ fn handle<F: Family>(
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
 
     // Apply the packet's TCP flags to the initial connection state.
-    let state = nat::next(INITIAL_STATE, IS_REPLY, transport.tcp_flags);
+    let state = nat::next(INITIAL_STATE, FROM_CLIENT, transport.tcp_flags);
     let forward_entry = forward_entry::<F>(F::destination(ip), ports, choice, port, state)?;
     if !F::nat_insert(&flow, &forward_entry) {
         // This releases the reply entry, with which the port was reserved.

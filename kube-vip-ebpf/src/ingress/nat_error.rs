@@ -84,15 +84,15 @@ fn translate_quoted_packet<F: Family>(
     ctx: impl Hook,
     icmp: &mut IcmpError<'_, F>,
     entry: &F::Nat,
-    old_source: &F::Bytes,
-    old_destination: &F::Bytes,
+    quoted_source: &F::Bytes,
+    quoted_destination: &F::Bytes,
 ) {
     let ports = entry.ports(icmp.protocol);
     let new_source_port = ports.destination.to_be_bytes();
     let new_destination_port = ports.source.to_be_bytes();
 
-    let quoted_address_delta = F::checksum_delta(*old_source, entry.destination())
-        .join(F::checksum_delta(*old_destination, entry.source()));
+    let quoted_address_delta = F::checksum_delta(*quoted_source, entry.destination())
+        .join(F::checksum_delta(*quoted_destination, entry.source()));
     let ports_delta = error::port_delta(*icmp.quoted_source_port, new_source_port)
         .join(error::port_delta(*icmp.quoted_destination_port, new_destination_port));
     let quoted_checksum_delta = error::update_quoted_checksum(
@@ -101,15 +101,16 @@ fn translate_quoted_packet<F: Family>(
         quoted_address_delta.join(ports_delta),
     );
 
-    // Four addresses change: the quoted source and destination, and the outer destination and source. The error is
-    // addressed to the sender of the quoted packet, so `old_source` is also the outer destination. For IPv4 these
-    // deltas are 0, because the ICMP checksum is not affected.
-    let address_delta = F::icmp_checksum_delta(*old_source, entry.destination())
-        .join(F::icmp_checksum_delta(*old_destination, entry.source()))
-        .join(F::icmp_checksum_delta(*old_source, entry.destination()))
+    // Four addresses change, in this order: the quoted source, the quoted destination, the outer destination and the
+    // outer source. The outer destination equals the quoted source, so its delta is the same. For IPv4 all four are 0,
+    // because the ICMP checksum is not affected.
+    let address_delta = F::icmp_checksum_delta(*quoted_source, entry.destination())
+        .join(F::icmp_checksum_delta(*quoted_destination, entry.source()))
+        .join(F::icmp_checksum_delta(*quoted_source, entry.destination()))
         .join(F::icmp_checksum_delta(F::source(icmp.ip), entry.source()));
-    // The kernel may hold a sum of the whole packet (`skb->csum`). The new ICMP checksum changes that sum by the
-    // opposite of `address_delta`, which is reported here. The address setters report their own changes.
+    // The kernel may hold a sum of the whole packet (`skb->csum`), and must be told of each change to it. The ICMP
+    // checksum field falls by `address_delta`, and `checksum()` gives that negated value. The address setters report
+    // their own changes.
     ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
     let total_delta = address_delta.join(ports_delta).join(quoted_checksum_delta);
     *icmp.checksum = total_delta.update(u16::from_ne_bytes(*icmp.checksum)).to_ne_bytes();

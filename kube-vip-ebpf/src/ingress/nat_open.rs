@@ -20,9 +20,10 @@ use crate::{count, log};
 
 stage!(run[nat_open4, nat_open6, tc_nat_open4, tc_nat_open6] = raw(stage));
 
+/// Admits a new NAT flow. `arguments` packs the chosen backend. Returns a packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    handle::<F>(packet, word).unwrap_or(Verdict::done(Action::Drop)).pack()
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, arguments: u64) -> u64 {
+    handle::<F>(packet, arguments).unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
 /// Admits a new NAT flow, and returns the verdict that starts the search for its source port. Unless the VIP is routed
@@ -59,7 +60,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_choice: u64) -> 
         return Some(verdict);
     }
 
-    Some(Verdict::first_nat_port(packed_choice))
+    Some(Verdict::start_nat_port_search(packed_choice))
 }
 
 /// Forwards the packet to the VIP's `owner`, which alone gets the replies and so may translate. Drops it if the owner

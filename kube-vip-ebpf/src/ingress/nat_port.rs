@@ -20,20 +20,21 @@ stage!(run[nat_seek4, nat_seek6, tc_nat_seek4, tc_nat_seek6] = raw(stage));
 /// The result of a round that has found no free port.
 const NO_PORT: u16 = 0;
 
-/// Runs one round of the search for a new NAT flow's source port. `word` packs the chosen backend and the round's
+/// Runs one round of the search for a new NAT flow's source port. `arguments` packs the chosen backend and the round's
 /// number. If no port is free, the packed verdict asks for another round, up to [`MAX_ROUNDS`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, arguments: u64) -> u64 {
     let ctx = packet.context();
     // `None` is an error, whereas `NO_PORT` means that this round has found no free port.
-    let Some(reserved_port) = try_ports::<F>(packet, word) else {
+    let Some(reserved_port) = try_ports::<F>(packet, arguments) else {
         return Verdict::done(Action::Drop).pack();
     };
 
-    // The search has unpacked `word` too. `black_box` keeps LLVM from holding those fields on the stack until here.
-    let word = core::hint::black_box(word);
-    let choice = BackendChoice::unpack(word);
-    let round = Verdict::round(word);
+    // The search has unpacked `arguments` too. `black_box` keeps LLVM from holding those fields on the stack until
+    // here.
+    let arguments = core::hint::black_box(arguments);
+    let choice = BackendChoice::unpack(arguments);
+    let round = Verdict::search_round(arguments);
     let verdict = match reserved_port {
         NO_PORT if u32::from(round) + 1 < MAX_ROUNDS => Verdict::search_nat_port(choice, round + 1),
         NO_PORT => report_exhaustion(ctx, choice),
@@ -61,16 +62,15 @@ const SCARCE_ROUND: u32 = MAX_ROUNDS / 2;
 /// Tries a few source ports for a new NAT flow, and reserves a free one by inserting the flow's reply entry. Returns
 /// that port, [`NO_PORT`] if none was free, or `None` if parsing or a map lookup fails.
 ///
-/// `word` holds this stage's packed arguments: the chosen backend, and one field with two meanings. In the first round,
-/// that field may hold the NAT port of a connection that is replaced. Later it holds the round's number. Each of its
-/// two accessors returns a default for the other meaning.
+/// The search calls this function once per round. `arguments` packs the chosen backend and the round's number. In the
+/// first round, it may instead have the NAT port of a connection that this flow replaces.
 #[inline(always)]
-fn try_ports<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u16> {
+fn try_ports<F: Family>(packet: &mut Packet<'_, impl Hook>, arguments: u64) -> Option<u16> {
     const INITIAL_STATE: u16 = 0;
-    const PACKET_IS_REPLY: bool = false;
+    const FROM_CLIENT: bool = false;
 
     let ctx = packet.context();
-    let choice = BackendChoice::unpack(word);
+    let choice = BackendChoice::unpack(arguments);
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let vip = F::destination(ip);
     let ports = transport.ports;
@@ -88,8 +88,8 @@ fn try_ports<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option
         reply: true,
         link: client_link(ctx, ethernet, choice),
         tracking: NatState {
-            // Both entries start in the state after this packet, which is the client's and not a reply.
-            state: nat::next(INITIAL_STATE, PACKET_IS_REPLY, transport.tcp_flags),
+            // Both entries start in the state after this packet.
+            state: nat::next(INITIAL_STATE, FROM_CLIENT, transport.tcp_flags),
             seen: maps::clock(),
         },
     });
@@ -98,11 +98,11 @@ fn try_ports<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option
     let (snat_address, port_range) = snat_source::<F>(vip, ports, choice)?;
 
     // The search starts with the port of the replaced connection, or else with the client's own.
-    let first_port = Verdict::former_port_or(word, ports.source);
+    let first_port = Verdict::former_port_or(arguments, ports.source);
     let reply_ports =
         Ports { source: backend.port, destination: first_port, protocol: ports.protocol };
     // After many failed rounds, the ports of recently closed connections are taken too.
-    let is_scarce = u32::from(Verdict::round(word)) >= SCARCE_ROUND;
+    let are_ports_scarce = u32::from(Verdict::search_round(arguments)) >= SCARCE_ROUND;
 
     let backend_address = F::bytes(&backend.address);
     Some(reserve_port::<F>(
@@ -112,40 +112,40 @@ fn try_ports<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option
         reply_ports,
         port_range,
         &reply_entry,
-        is_scarce,
+        are_ports_scarce,
     ))
 }
 
 /// Tries a few SNAT ports in `range`, and reserves a free one by inserting `reply_entry`. Returns that port, or
-/// [`NO_PORT`]. With `is_scarce`, recently closed connections give up their ports too.
+/// [`NO_PORT`]. With `are_ports_scarce`, recently closed connections give up their ports too.
 ///
-/// `ports` are those of a reply from `server` to `snat_address`. Their destination is the first SNAT port to try,
-/// normally the client's own source port, which is random (RFC 6056) and usually free. Only the reply tuple must be
-/// unique, so each server has the full range.
+/// `reply_ports` are those of a reply from `server` to `snat_address`. The search starts at `reply_ports.destination`.
+/// That is normally the client's own source port, which is random (RFC 6056) and usually free. Only the reply tuple
+/// must be unique, so each server has the full range.
 #[inline(always)]
 fn reserve_port<F: Family>(
     ctx: impl Hook,
     server: F::Bytes,
     snat_address: F::Bytes,
-    mut ports: Ports,
+    mut reply_ports: Ports,
     range: PortRange,
     reply_entry: &F::Nat,
-    is_scarce: bool,
+    are_ports_scarce: bool,
 ) -> u16 {
     for _ in 0..TRIES_PER_ROUND {
         // Skip frontend ports, where replies would be balanced as client traffic.
-        if range.contains(ports.destination)
-            && !maps::is_frontend(F::frontend_key(snat_address, ports))
+        if range.contains(reply_ports.destination)
+            && !maps::is_frontend(F::frontend_key(snat_address, reply_ports))
         {
-            let reply = F::tuple(server, snat_address, ports);
-            if try_free_reply_tuple::<F>(ctx, &reply, is_scarce)
+            let reply = F::tuple(server, snat_address, reply_ports);
+            if try_free_reply_tuple::<F>(ctx, &reply, are_ports_scarce)
                 && F::nat_insert(&reply, reply_entry)
             {
-                return ports.destination;
+                return reply_ports.destination;
             }
         }
         // A counter that all searches share selects the next port.
-        ports.destination = range.nth(maps::next_port_attempt());
+        reply_ports.destination = range.nth(maps::next_port_attempt());
     }
     NO_PORT
 }
@@ -153,7 +153,11 @@ fn reserve_port<F: Family>(
 /// Whether a new NAT flow can use this 5-tuple for its replies. Deletes an expired flow that holds it; if ports are
 /// scarce, a connection that both ends have closed counts as expired.
 #[inline(never)]
-fn try_free_reply_tuple<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: bool) -> bool {
+fn try_free_reply_tuple<F: Family>(
+    ctx: impl Hook,
+    reply: &F::Tuple,
+    are_ports_scarce: bool,
+) -> bool {
     let Some(NatState { state, seen }) = F::nat_state(reply) else {
         // No NAT flow has the tuple, but a socket of this host may have taken the port before the agent reserved the
         // NAT ports.
@@ -163,7 +167,7 @@ fn try_free_reply_tuple<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: 
     let (_, _, ports) = F::tuple_parts(reply);
     let now = maps::clock();
     let is_expired = nat::is_idle(seen, now, state, ports.protocol == protocol::TCP)
-        || (is_scarce && nat::is_finished(seen, now, state));
+        || (are_ports_scarce && nat::is_finished(seen, now, state));
     if !is_expired {
         return false;
     }

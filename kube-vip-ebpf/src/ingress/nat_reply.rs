@@ -24,8 +24,10 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::NO_FRONTEND).pack()
 }
 
-/// Translates a backend's reply to a NAT flow and sends it to the client. Drops it if its entry or the client's next
-/// hop is not known yet, or to hide a refusal from the client. Returns `None` if the packet is not a NAT reply.
+/// Translates a backend's reply to a NAT flow and sends it to the client. Returns `None` if the packet is not a NAT
+/// reply.
+///
+/// The reply is dropped if it cannot be delivered yet, or if it is an RST that the client should not see.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -45,13 +47,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return Some(Verdict::done(Action::Drop));
     };
 
+    // Interface 0 means that the next hop to the client is not known yet.
     if entry.link().ifindex == 0 {
         count::reason(Reason::NatClientUnknown);
         return Some(Verdict::done(Action::Drop));
     }
 
-    // A backend's refusal of a connection may be hidden from the client, so that it retries. A frame for another host's
-    // MAC address is not ours to judge.
+    // A backend's refusal of a connection may be hidden from the client, so that it retries. Hiding it deletes the
+    // flow, so a frame that the switch has flooded for another host does not count.
     if transport.tcp_flags.rst
         && !is_for_other_host(ctx, ethernet)
         && withhold_refusal::<F>(&flow, transport.ack_number)
@@ -64,7 +67,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 }
 
 /// Whether a packet to `port` may be the reply of a NAT flow whose entry has not arrived yet, because an upgrade or the
-/// VIP's previous owner is still copying flows.
+/// VIP's previous owner is still copying flows. The caller drops such a packet, so that the kernel does not reset the
+/// connection.
 #[inline(always)]
 fn may_await_entry<F: Family>(
     ctx: impl Hook,
@@ -73,8 +77,8 @@ fn may_await_entry<F: Family>(
     port: u16,
 ) -> bool {
     let vip = maps::vip(&F::address(F::destination(ip)));
-    // Ports that Pods use for outgoing connections are left to nftables. It drops unknown packets to them, so no RST
-    // can follow. Nodes claim such ports in blocks of 256, and `is_usable` says whether they can claim this block.
+    // The ports of Pods' outgoing connections need no such protection, because nftables drops unknown packets to them.
+    // `is_usable` tests whether the port's block of 256 can be used for such connections.
     if vip.is_some_and(|vip| vip.flags & EGRESS != 0) && egress::is_usable(egress::block(port)) {
         return false;
     }
@@ -98,9 +102,11 @@ fn withhold_refusal<F: Family>(reply: &F::Tuple, acknowledgement: u64) -> bool {
         return false;
     }
 
-    let frontend = F::frontend_key(entry.source(), entry.ports(protocol::TCP).reversed());
-    // The reset is dropped only once for each SYN, and only if a retry could reach another backend.
-    if !refusal::withhold(frontend, entry.backend(), acknowledgement as u32) {
+    // The reply entry rewrites the source to the VIP and its port, which are the frontend's key.
+    let frontend_key = F::frontend_key(entry.source(), entry.ports(protocol::TCP).reversed());
+    // This agrees only if a retry could reach another backend. It remembers the SYN, so that no second reset is
+    // dropped.
+    if !refusal::withhold(frontend_key, entry.backend(), acknowledgement as u32) {
         return false;
     }
 

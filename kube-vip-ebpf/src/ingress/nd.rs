@@ -9,7 +9,7 @@ use network_types::eth::EthHdr;
 use network_types::ip::Ipv6Hdr;
 
 use super::{Action, UNKNOWN_OWNER};
-use crate::family::{Family as _, Halves, V6, protocol};
+use crate::family::{Family as _, Ipv6Address, V6, protocol};
 use crate::frame::{Cursor, HeaderPair, Word};
 use crate::hook::Hook;
 use crate::packet::Packet;
@@ -70,26 +70,27 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     };
 
     let [[kind, ..], _] = *icmp_header;
-    // While the agent is gone, other hosts may claim our VIPs. This call also updates the recorded state of the agent,
-    // so every packet makes it.
+    // While the agent is gone, other hosts may claim our VIPs. This call also records whether it is gone, so it runs
+    // for every neighbour discovery packet.
     let accepts_all_claims = abandoned::accepts_all_claims();
 
     // Neighbours learn an address from both kinds of message: the target of an advertisement, or the source of a
     // solicitation. The MAC address for it is in the first option, if that has the right type, or else in the frame.
     let claimed_mac = match cursor.peek::<[u8; 8]>() {
-        Some([option_type, units, mac @ ..])
-            if kind == ADVERTISEMENT && [option_type, units] == TARGET_LINK_LAYER =>
+        Some([option_type, option_length, mac @ ..])
+            if kind == ADVERTISEMENT && [option_type, option_length] == TARGET_LINK_LAYER =>
         {
             mac
         }
-        Some([option_type, units, mac @ ..])
-            if kind == SOLICITATION && [option_type, units] == SOURCE_LINK_LAYER =>
+        Some([option_type, option_length, mac @ ..])
+            if kind == SOLICITATION && [option_type, option_length] == SOURCE_LINK_LAYER =>
         {
             mac
         }
         _ => ethernet.src_addr,
     };
-    let claimed_address = if kind == ADVERTISEMENT { Halves::of(target) } else { V6::source(ip) };
+    let claimed_address =
+        if kind == ADVERTISEMENT { Ipv6Address::from_octets(target) } else { V6::source(ip) };
     if let Some(vip) = virtual_ip(claimed_address) {
         if accepts_all_claims || may_claim(vip, claimed_mac) {
             return Action::Next;
@@ -101,7 +102,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     if kind == ADVERTISEMENT {
         return Action::Next;
     }
-    let Some(vip) = virtual_ip(Halves::of(target)) else {
+    let Some(vip) = virtual_ip(Ipv6Address::from_octets(target)) else {
         return Action::Next;
     };
     // The kernel answers instead if the VIP is tied to one interface, or another program may have taken it over.
@@ -109,8 +110,9 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         return Action::Next;
     }
 
-    let own_mac = maps::vip_mac(&V6::address(Halves::of(target)), ctx.ifindex());
+    let own_mac = maps::vip_mac(&V6::address(Ipv6Address::from_octets(target)), ctx.ifindex());
     let is_owner = ownership::owned(vip);
+    // This is the MAC address to answer to, or `INVALID` for a malformed solicitation.
     let requester = requester_mac(packet.reborrow());
     let answered = match own_mac {
         Some(own_mac) if is_owner && requester != INVALID => {
@@ -129,8 +131,9 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     Action::Transmit
 }
 
+/// Looks up `address` among the VIPs. The map also has fixed host addresses, which lack the flag `VIRTUAL`.
 #[inline(always)]
-fn virtual_ip(address: Halves) -> Option<&'static Vip> {
+fn virtual_ip(address: Ipv6Address) -> Option<&'static Vip> {
     maps::vip(&V6::address(address)).filter(|vip| vip.flags & VIRTUAL != 0)
 }
 
@@ -156,7 +159,7 @@ fn validate_solicitation(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
     let frame_source_mac = cursor.take::<EthHdr>()?.src_addr;
     let ip = cursor.take::<Ipv6Hdr>()?;
     let icmp_header = *cursor.take::<[Word; 2]>()?;
-    let target = Halves::of(cursor.take::<[u8; 16]>()?);
+    let target = Ipv6Address::from_octets(cursor.take::<[u8; 16]>()?);
 
     let length = u16::from_be_bytes(ip.payload_len);
     let [[_, code, ..], _] = icmp_header;
@@ -166,29 +169,29 @@ fn validate_solicitation(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
 
     let mut sum = sum_before_options(ip, &icmp_header, &target, length);
 
-    // Options are read in units of eight bytes. Every unit counts for the checksum, but only the first of an option is
-    // parsed; `remaining_units` counts its others.
+    // Options consist of units of eight bytes. Every unit counts for the checksum, but only an option's first unit is
+    // parsed. `remaining_units` is the number of units that are still to come in the current option.
     let mut link_layer = None;
     let mut remaining_units = 0;
-    for unit in 0..MAX_OPTION_UNITS {
-        if FIXED_LENGTH + unit as u16 * 8 >= length {
+    for unit_index in 0..MAX_OPTION_UNITS {
+        if FIXED_LENGTH + unit_index as u16 * 8 >= length {
             break;
         }
 
         let unit_bytes = *cursor.take::<[u8; 8]>()?;
-        let option = u64::from_ne_bytes(unit_bytes);
-        sum = sum.add(option as u32).add((option >> 32) as u32);
+        let unit_word = u64::from_ne_bytes(unit_bytes);
+        sum = sum.add(unit_word as u32).add((unit_word >> 32) as u32);
         if remaining_units > 0 {
             remaining_units -= 1;
             continue;
         }
 
         // Read as a big-endian number, an option has its type and its length in units in the top 16 bits.
-        let [kind, units] = ((option.to_be() >> 48) as u16).to_be_bytes();
+        let [kind, units] = ((unit_word.to_be() >> 48) as u16).to_be_bytes();
         if [kind, units] == SOURCE_LINK_LAYER {
-            // The MAC address is the low 48 bits. It stays in a number, because the verifier rejects misaligned byte
-            // arrays on the stack.
-            link_layer = Some(PackedMac(option.to_be() << 16 >> 16));
+            // The MAC address is the low 48 bits, which the two shifts isolate. It stays in a number, because the
+            // verifier rejects misaligned byte arrays on the stack.
+            link_layer = Some(PackedMac(unit_word.to_be() << 16 >> 16));
         }
         // An option of length 0 is invalid.
         remaining_units = units.checked_sub(1)?;
@@ -200,7 +203,7 @@ fn validate_solicitation(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
         return None;
     }
 
-    if V6::source(ip) == Halves::of(&UNSPECIFIED) {
+    if V6::source(ip) == Ipv6Address::from_octets(&UNSPECIFIED) {
         // Duplicate address detection (RFC 4862 §5.4) must use the solicited-node group and omit the link-layer
         // option.
         let to_group = ip.dst_addr.first_chunk() == Some(&SOLICITED_NODE);
@@ -216,9 +219,14 @@ fn validate_solicitation(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
 /// Sums up what the ICMPv6 checksum of a solicitation of `length` bytes covers before its options: the pseudo-header,
 /// the ICMP header with its reserved word, and the target address.
 #[inline(always)]
-fn sum_before_options(ip: &Ipv6Hdr, icmp_header: &[Word; 2], target: &Halves, length: u16) -> Sum {
+fn sum_before_options(
+    ip: &Ipv6Hdr,
+    icmp_header: &[Word; 2],
+    target: &Ipv6Address,
+    length: u16,
+) -> Sum {
     let [type_code_checksum, reserved] = *icmp_header;
-    let [target0, target1, target2, target3] = target.numbers();
+    let [target0, target1, target2, target3] = target.checksum_words();
 
     V6::pseudo(V6::source(ip), V6::destination(ip), protocol::ICMPV6, length)
         .add(u32::from_ne_bytes(type_code_checksum))
@@ -265,11 +273,11 @@ fn advertise(
     let _ethernet = cursor.take::<EthHdr>()?;
     let source = V6::source(cursor.take::<Ipv6Hdr>()?);
     let _icmp_header = cursor.take::<[Word; 2]>()?;
-    let target = Halves::of(cursor.take::<[u8; 16]>()?);
+    let target = Ipv6Address::from_octets(cursor.take::<[u8; 16]>()?);
 
     // A solicitation from the unspecified address is duplicate address detection, whose answer goes to all nodes.
-    let is_unspecified = source == Halves::of(&UNSPECIFIED);
-    let destination = if is_unspecified { Halves::of(&ALL_NODES) } else { source };
+    let is_unspecified = source == Ipv6Address::from_octets(&UNSPECIFIED);
+    let destination = if is_unspecified { Ipv6Address::from_octets(&ALL_NODES) } else { source };
     let flags = if is_unspecified { OVERRIDE } else { SOLICITED | OVERRIDE };
 
     let frame_length = size_of::<EthHdr>() + size_of::<Ipv6Hdr>() + ADVERTISEMENT_LENGTH;
@@ -293,12 +301,12 @@ fn advertise(
 #[inline(always)]
 fn write_advertisement(
     message: &mut [Word; ADVERTISEMENT_LENGTH / 4],
-    target: &Halves,
-    destination: &Halves,
+    target: &Ipv6Address,
+    destination: &Ipv6Address,
     flags: u8,
     own_mac: PackedMac,
 ) {
-    let [target0, target1, target2, target3] = target.numbers();
+    let [target0, target1, target2, target3] = target.checksum_words();
     let [option_type, units] = TARGET_LINK_LAYER;
     let [mac0, mac1, mac2, mac3, mac4, mac5] = own_mac.bytes();
     let flags_word = [flags, 0, 0, 0];

@@ -60,12 +60,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) 
     Some(Verdict::done(Action::Pass))
 }
 
-/// Records a new flow as half-open, and counts its handshake. Netfilter, and not these programs, translates the flow's
-/// addresses. An established connection to the same backend keeps its records instead. Returns `None` if an insert
-/// fails.
+/// Records a new flow as half-open, and counts its handshake. Returns `None` if an insert fails.
 ///
-/// The replies come from the frontend's address, so both directions have the same record, `flow_record`, and no other
-/// flow can have their tuple.
+/// Netfilter translates this flow's addresses, so the programs only see the frontend's. Both directions therefore get
+/// the same `flow_record`, and the reply tuple cannot collide with another flow's.
 #[inline(always)]
 pub(super) fn record_flow<F: Family>(
     flow: &F::Tuple,
@@ -76,7 +74,8 @@ pub(super) fn record_flow<F: Family>(
     let reply = &record::reply_tuple::<F>(client, ports, flow_record);
 
     if let Some(established) = maps::get_mut(F::flows(), flow) {
-        // An unexpected SYN must not break the connection; the backend decides which is valid (RFC 5961 §4).
+        // An unexpected SYN must not break an established connection to the same backend, which decides which of them
+        // is valid (RFC 5961 §4). So the records stay, and only lose their closing and idle state.
         if ports.protocol != protocol::UDP
             && F::record_parts(established) == F::record_parts(flow_record)
         {
@@ -104,6 +103,7 @@ pub(super) fn record_flow<F: Family>(
     }
 
     if ports.protocol == protocol::UDP {
+        // The idle timeout of a UDP flow starts here.
         *flow_record.timestamp_mut() = maps::clock();
     } else {
         // The NAT entry of an earlier connection from the same port would capture the handshake's last ACK.
@@ -164,8 +164,11 @@ extern "C" fn new_flow_label(key_high: u64, key_low: u64, key_port: u64, id: u32
     BACKENDS.get(id).map_or(0, |backend| label::of(&backend.address, backend.port))
 }
 
-/// Returns the netfilter label of an existing flow's backend `id`. Returns 0 if that backend is out of service, or if
-/// the label bits in the flow record's `flags` show that the id now belongs to another backend.
+/// Returns the label of an existing flow's backend `id`: a hash of its address and port, by which netfilter's DNAT rule
+/// selects it. Returns 0 if that backend is gone or down.
+///
+/// The flow record's `flags` keep a few bits of the label. If those differ, the id has been reused, and the result is 0
+/// too.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn recorded_label(id: u32, flags: u32) -> u32 {

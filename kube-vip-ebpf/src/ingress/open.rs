@@ -23,11 +23,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) 
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
 
     let mut slot = choice.slot;
-    // UDP has no SYN, so a datagram may first be sent to other hosts to look for its session. This one has been.
+    // UDP has no SYN, so hosts pass an unknown datagram around to find its session. `has_visited` says that this
+    // datagram has already been passed on.
     let has_visited = transport.is_udp() && choice.is_second_chance();
-    // A peer may have sent the flow here although this host's table names another host, or none. Then choose among the
-    // local backends, unless the table has no backend and the datagram only returns from its search. `choice.slot`
-    // keeps the table's own entry.
+    // A peer may send a flow here although this host's table (`choice.slot`) names another host, or none. A local
+    // backend then takes it. The exception is a datagram that returns from its search while the table is empty.
     if choice.is_from_peer() && slot.node() != THIS_NODE && (slot.is_some() || !has_visited) {
         slot = local_slot::<F>(ip, transport.ports);
 
@@ -47,8 +47,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) 
     }
 
     if !slot.is_some() {
-        // There is no local backend, but this host's table names another host, and may be newer than the peer's. The
-        // packet has no half-open record, so the later stages will forward it there.
+        // There is no local backend, but this host's table names another host, and may be newer than the peer's. This
+        // verdict leads to the stages for unknown connections, which forward the packet to that host.
         if choice.is_from_peer() && choice.slot.is_some() {
             return Some(Verdict::try_half_open(choice));
         }
@@ -98,7 +98,8 @@ fn refusal_without_backend<F: Family>(
     } else if !transport.is_tcp() {
         Refusal::Unreachable(Reason::NoBackendUnreachable)
     } else if choice.is_from_peer() {
-        // A forwarded frame does not show the route to the client, so the kernel must send the RST.
+        // The frame has the peer's MAC address, so it cannot simply be turned around. `Closed` delivers it to a closed
+        // port, and the kernel routes the RST to the client.
         Refusal::Closed(Reason::NoBackendReset)
     } else {
         Refusal::Reset(Reason::NoBackendReset)

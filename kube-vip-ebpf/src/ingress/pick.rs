@@ -13,7 +13,8 @@ use crate::plain::or_decline;
 const HEADER_LINE: u32 = 0;
 const FIRST_SLOT_LINE: u32 = 1;
 
-/// The packet's slot.
+/// Returns the entry (slot) that a packet's `hash` selects in the frontend's Maglev table. It names a backend and its
+/// host.
 #[inline(always)]
 pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
     Slot::from_bits(table_slot(frontend.id, frontend.slots, hash.value()))
@@ -51,13 +52,15 @@ pub(super) fn local_slot(frontend: Frontend, hash: FlowHash) -> Slot {
     Slot::from_bits(table_local(frontend.id, frontend.slots, hash.value()))
 }
 
-/// Whether the table has just changed.
+/// Whether the frontend's Maglev table changed in the last two seconds or so, while other hosts may still use the old
+/// one. `table_changed` returns the time of that change.
 #[inline(always)]
 pub(super) fn is_settling(frontend: Frontend, now: u32) -> bool {
     table::is_settling(table_changed(frontend.id, frontend.slots), now)
 }
 
-/// Like [`is_settling`], for `seconds` longer.
+/// Whether any host may have changed the frontend's Maglev table within the last `seconds`. This allows for about two
+/// more seconds, because hosts do not apply a change at the same time.
 #[inline(always)]
 pub(super) fn has_changed_within(seconds: u32, frontend: Frontend) -> bool {
     table::has_changed_within(seconds, table_changed(frontend.id, frontend.slots), maps::clock())
@@ -70,7 +73,7 @@ pub(super) fn history(frontend: Frontend, hash: FlowHash) -> History {
     History([word as u16, (word >> 16) as u16, (word >> 32) as u16, (word >> 48) as u16])
 }
 
-/// The index into `NODES` of the packet's slot.
+/// Returns the index into `NODES` of the host that `hash` selects in the frontend's Maglev table.
 #[inline(always)]
 pub(super) fn node(frontend: Frontend, hash: FlowHash) -> u16 {
     slot_node(slot(frontend, hash).to_bits()) as u16
@@ -78,13 +81,14 @@ pub(super) fn node(frontend: Frontend, hash: FlowHash) -> u16 {
 
 // Global functions, so that the verifier walks the three kinds of table only once.
 
-/// Returns the packed slot for `hash` in a Maglev table, or 0 if there is none. The table is that of frontend `id`, and
-/// has `slots` slots. A small table is in a shared pool, and any other has an array of its own.
+/// Returns the packed entry (slot) that `hash` selects in the Maglev table of frontend `id`, or 0 if there is none.
+///
+/// A small table is in a shared pool. Any other has an array of its own, whose entries begin at `FIRST_SLOT_LINE`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn table_slot(id: u32, slots: u32, hash: u64) -> u32 {
-    let table = Table { id, slots };
-    let index = FlowHash::new(hash).slot(slots);
+extern "C" fn table_slot(id: u32, size: u32, hash: u64) -> u32 {
+    let table = Table { id, slots: size };
+    let index = FlowHash::new(hash).slot(size);
     match table.pooled() {
         Some(pooled) => pooled_entry(pooled, index).map_or(0, |entry| entry.slot.to_bits()),
         None => table.word(FIRST_SLOT_LINE, index),
@@ -92,12 +96,13 @@ extern "C" fn table_slot(id: u32, slots: u32, hash: u64) -> u32 {
 }
 
 /// Selects one of a Maglev table's local backends by `hash`, and returns its packed slot, or 0 if there is none. The
-/// table is that of frontend `id`, and has `slots` slots.
+/// table is that of frontend `id`, and has `slots` slots. `hash.slot(n)` gives an index below `n`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
     let table = Table { id, slots };
     let hash = FlowHash::new(hash);
+    // A small table is in a shared pool, with an array of its local backends.
     if let Some(pooled) = table.pooled() {
         let index = opaque_index(hash.slot(pooled.local_count));
         return pooled.locals.get(index).map_or(0, |slot| slot.to_bits());
@@ -153,10 +158,12 @@ extern "C" fn table_history(id: u32, slots: u32, hash: u64) -> u64 {
     u64::from(newest) | u64::from(second) << 16 | u64::from(third) << 32 | u64::from(oldest) << 48
 }
 
+/// Returns the index into `NODES` of the host in a packed Maglev table entry. As a global function, this is verified
+/// only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn slot_node(slot: u32) -> u32 {
-    maps::node_index(Slot::from_bits(slot))
+extern "C" fn slot_node(packed_slot: u32) -> u32 {
+    maps::node_index(Slot::from_bits(packed_slot))
 }
 
 #[derive(Clone, Copy)]
@@ -174,7 +181,8 @@ impl Table {
         POOL.get(cell / CHUNK_CELLS)?.get(cell % CHUNK_CELLS)
     }
 
-    /// Returns an element of the table's own array. Tables of the default size are in another outer map than the rest.
+    /// Returns the cache line at `index` of a Maglev table that has an array of its own. Tables of the default size are
+    /// in the map `TABLES`, and all others in `TABLES_SIZED`.
     #[inline(always)]
     fn line(self, index: u32) -> Option<&'static Line> {
         match self.slots {
@@ -183,21 +191,26 @@ impl Table {
         }
     }
 
-    /// A word of the section that begins at line `start`, or 0.
+    /// Returns element `index` of a list of 32-bit words in the table's array, or 0 if it is missing. The list begins
+    /// at the cache line `first_line`, and each line holds `SLOTS_PER_LINE` words.
     #[inline(always)]
-    fn word(self, start: u32, index: u32) -> u32 {
-        self.line(start + index / SLOTS_PER_LINE)
+    fn word(self, first_line: u32, index: u32) -> u32 {
+        // `line::slot` reduces the index to the position within its line.
+        self.line(first_line + index / SLOTS_PER_LINE)
             .map_or(0, |words| line::slot(words, index).to_bits())
     }
 }
 
+/// Returns entry `index` of a pooled table. `opaque_index` keeps the bounds check in a form that the verifier accepts.
 #[inline(always)]
 fn pooled_entry(pooled: &PooledTable, index: u32) -> Option<&Entry> {
     pooled.entry(opaque_index(index))
 }
 
-/// Converts an array index to `usize`, and hides its origin from LLVM. That would otherwise check the bounds of the
-/// product from which the index is derived, which tells the verifier nothing about the index.
+/// Converts an array index to `usize`, and hides from LLVM how it was computed.
+///
+/// The index is the upper half of the product of a hash and a length. LLVM would move the bounds check to that product,
+/// and the verifier would then not know that the index is in bounds.
 #[inline(always)]
 fn opaque_index(index: u32) -> usize {
     core::hint::black_box(index as usize)

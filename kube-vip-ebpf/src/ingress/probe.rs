@@ -35,8 +35,11 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 /// Answers a peer's liveness probe without involving the agent, normally by rewriting the packet into a UDP reply.
 /// Returns `None` if the packet is not a valid request from a peer.
 ///
-/// A plain probe (`Question`) comes by UDP or in a TCP segment. A path probe has a source address other than that of
-/// its sender, so it names its sender in the payload.
+/// There are three kinds of request:
+///
+/// * A `Question` by UDP is answered to its source.
+/// * A `Question` in a TCP segment names the UDP port for its answer, or asks for a SYN-ACK instead.
+/// * A `PathProbe` has a foreign source address, so it names its sender in the payload.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     const NANOS_PER_SECOND: u64 = 1_000_000_000;
@@ -67,6 +70,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let clock = CLOCK.get(0)?;
 
     if is_tcp {
+        // The digest is derived from the hash seed, so it identifies the cluster.
         if request.kind != Kind::Question || request.digest != settings.digest {
             return None;
         }
@@ -110,6 +114,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let now = (helpers::boot_time() / NANOS_PER_SECOND) as u32;
     let answer = Message {
         kind: Kind::Answer,
+        // This field is the version of the flow hash function.
         hash: HASH_VERSION,
         nonce: request.nonce,
         digest: settings.digest,

@@ -51,9 +51,10 @@ const CLOSED: u64 = 2;
 const TOO_BIG: u64 = 3;
 const DROPPED: u64 = 4;
 
+/// Rejects the packet as the packed [`Refusal`] says, and returns the final packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> u64 {
-    Verdict::done(reject::<F>(packet, refusal)).pack()
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_refusal: u64) -> u64 {
+    Verdict::done(reject::<F>(packet, packed_refusal)).pack()
 }
 
 /// Takes a token from the bucket that limits ICMP errors, and returns whether one may be sent now. The limit prevents

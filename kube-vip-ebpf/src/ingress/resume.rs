@@ -20,7 +20,7 @@ const ONE_WAY_SECONDS: u32 = 2;
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     /// This function has already looked for a NAT flow.
-    const MAY_BE_TRANSLATED: bool = false;
+    const WITHOUT_NAT_LOOKUP: bool = false;
 
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
@@ -34,8 +34,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) 
     if !unrouted::lacks_route::<F>(ip)
         && let Some(flow_record) = refresh_local_session::<F>(&flow)
     {
-        // `UNTRANSLATED` means that these programs leave the addresses to netfilter. Label the datagram with its
-        // backend. Conntrack may have forgotten it.
+        // With `UNTRANSLATED`, netfilter rewrites the destination instead of these programs. Conntrack may have
+        // forgotten the session, so each datagram carries the label that tells netfilter its backend.
         if flow_record.flags() & UNTRANSLATED != 0 {
             netfilter::attach_label(ctx, ethernet, netfilter::label_of::<F>(&flow_record));
         }
@@ -56,11 +56,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) 
         return Some(Verdict::admit_flow(choice));
     }
 
-    // A host other than the slot's may have reported that it has this session. The datagram then goes there.
+    // The table selects a peer, but a third host may have reported that it has this session. The datagram then goes
+    // there.
     if let Some(verdict) = visit::to_reporter::<F>(ctx, ethernet, ip, transport.ports, choice) {
         return Some(verdict);
     }
-    Some(forward::handle::<F>(ctx, ethernet, ip, choice, MAY_BE_TRANSLATED))
+    Some(forward::handle::<F>(ctx, ethernet, ip, choice, WITHOUT_NAT_LOOKUP))
 }
 
 /// Returns the backend of a datagram's UDP session on this host, or `None` if there is no session, or it has timed out
@@ -94,7 +95,7 @@ fn refresh_local_session<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
     }
 
     // The session is half-open, so its record's timestamp is the start time, or 0 if that is unknown. It has timed out
-    // if both directions are idle.
+    // if both its start and its last reply are too long ago.
     let reply_record = maps::get(F::half_open_table(), &reply)?;
     let start_time = flow_record.timestamp();
     if start_time != 0
@@ -104,10 +105,11 @@ fn refresh_local_session<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
         return None;
     }
 
-    // `expected_ack` is not 0 once the backend has replied. An unknown start time counts as long ago. The table of
-    // established flows must also have room.
+    // UDP has no ACK, but `expected_ack` is still non-zero once the backend has replied. An unknown start time counts
+    // as long ago.
     let is_confirmed =
         reply_record.expected_ack() != 0 || now.wrapping_sub(start_time) >= ONE_WAY_SECONDS;
+    // The table of established flows must have room.
     if is_confirmed && budget::reserve_established_entry(F::FLOW_GROUP) {
         // The datagram is delivered even if the insert fails.
         record::confirm::<F>(flow, &mut flow_record, &reply, Some(reply_record));
@@ -118,10 +120,12 @@ fn refresh_local_session<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
 /// Whether the backend in the `flow_record` of a UDP flow can still take its datagrams.
 #[inline(always)]
 fn has_backend<F: Family>(flow: &F::Tuple, flow_record: &F::FlowRecord) -> bool {
-    // For a flow that netfilter translates, a label of 0 means that the backend is out of service.
+    // `UNTRANSLATED` means that these programs leave the translation to netfilter. Such a record lacks the backend's
+    // address, so the backend is checked by its label, a hash that is 0 once it is out of service.
     if flow_record.flags() & UNTRANSLATED != 0 {
         return netfilter::label_of::<F>(flow_record) != 0;
     }
+    // A flow that is left to a service proxy has no backend of ours to check.
     deliver::is_in_service::<F>(flow_record) || is_left_to_kernel::<F>(flow, flow_record)
 }
 

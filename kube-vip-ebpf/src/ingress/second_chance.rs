@@ -35,7 +35,7 @@ pub(super) const NO_RANK: u32 = u32::MAX;
 
 /// The attempt number of a segment that goes back to its sender, which may then try one more host. A sender that only
 /// routes it lowers that number by one, which still allows no second return.
-pub(super) const RETURNED: u8 = mark::LAST - 1;
+pub(super) const RETURNED_TO_SENDER: u8 = mark::LAST - 1;
 
 /// Handles a packet whose connection this host does not know, because the Maglev table may have changed. It tries
 /// another host that may have the connection, then the peer that sent the packet, and otherwise refuses it. Returns
@@ -48,7 +48,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) 
     // A SYN, an SCTP INIT or any datagram may begin a flow.
     let may_be_new = transport.may_begin_flow();
 
-    // Try another host first. Only an existing connection then returns to the sender, which may have its record.
+    // Try another host first. If there is none, a segment of an existing connection goes back to the peer that has sent
+    // it, which may have its record.
     if let Some(verdict) = forward_to_next::<F>(ctx, ethernet, ip, ports, choice, may_be_new) {
         return Some(verdict);
     }
@@ -64,8 +65,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) 
     } else if !choice.is_from_peer() {
         Refusal::Reset(Reason::NoFlowReset)
     } else if choice.is_second_chance() && abandoned::may_be_restarting() {
-        // Another host has already searched for the connection. This host's agent is away, so its tables may lack the
-        // host that the sender would try next.
+        // Another host has already searched for the connection. This host's agent may be restarting, so its tables may
+        // be too old to name the right host.
         Refusal::Dropped(Reason::Unsettled)
     } else {
         // A forwarded frame does not show the route to the client, so the segment is delivered to a closed port, and
@@ -86,15 +87,16 @@ fn return_to_sender<F: Family>(
     ip: &mut F::Header,
     choice: BackendChoice,
 ) -> Option<Verdict> {
-    // `attempt` is `None` if no peer has sent the segment, and otherwise counts from 0 how often it was passed on.
-    // During an upgrade, the connection's record may still appear here.
+    // `attempt` counts from 0 how often the segment was passed on, and `?` gives up if no peer has sent it. A segment
+    // that was sent back before has a count above 1, so none returns twice. During an upgrade, the segment stays
+    // because its record may still appear here.
     if choice.attempt? > 1 || maps::is_upgrade_copying_flows() || is_for_other_host(ctx, ethernet) {
         return None;
     }
 
     let sender = maps::peer(ethernet.src_addr)? as u16;
-    // `RETURNED` is the attempt number that lets the sender try one more host.
-    let verdict = send_back::<F>(ctx, ethernet, ip, sender, RETURNED)?;
+    // This count is one below the limit, so the sender may try exactly one more host.
+    let verdict = send_back::<F>(ctx, ethernet, ip, sender, RETURNED_TO_SENDER)?;
     count::reason(Reason::SecondChance);
     Some(verdict)
 }
@@ -116,9 +118,9 @@ fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
         || maps::is_cut_off()
 }
 
-/// Forwards a packet of an unknown connection to the next host that may have it. That is the host that has reported the
-/// connection as its own (`stray_node`), or else the next of the Maglev slot's current and previous hosts. Returns
-/// `None` if there is no candidate.
+/// Forwards a packet of an unknown connection to the next host that may have it. That is a host that has reported the
+/// connection as its own (`stray_node`). Without one, it is the next of the hosts that the Maglev table selects now or
+/// has selected before. Returns `None` if there is no candidate.
 ///
 /// `may_be_new` says that the packet may start a new flow. All hosts try the candidates in the same order, in which
 /// each host has a rank. Peers count their attempts to forward a packet in a reserved range of TTLs, the TTL mark.
@@ -178,8 +180,8 @@ fn forward_to_next<F: Family>(
 
             let next = match history.next(attempt, own_rank, slot_node, candidate_rank) {
                 Some(next) => next,
-                // The slot's host is no candidate because it has sent this new flow. Its table differs, so it may still
-                // have a backend, and gets the packet back once.
+                // This host has no backend for a new flow, and its table names the very peer that has sent it. So the
+                // two tables differ. That peer may still have a backend, and gets the packet back once.
                 None if may_be_new
                     && attempt == FIRST_ATTEMPT
                     && hop_and_rank::<F>(ip, slot_node).is_some() =>
@@ -193,21 +195,18 @@ fn forward_to_next<F: Family>(
         }
     };
 
-    // A host that does not know the VIP routes packets back to its owner, which lowers the TTL and so the attempt
-    // number. `skip_position` lets the owner correct that.
+    // A peer that does not know the VIP routes the packet back to the owner, which takes one off the count in its TTL.
+    // `skip_position` returns the count, plus one where that is needed to prevent a loop.
     let may_be_routed = choice.is_from_peer() && is_owner::<F>(ip);
     let attempt = skip_position(attempt.into(), sender_rank, node.into(), may_be_routed.into());
     send_to_peer::<F>(ctx, ethernet, ip, node, attempt as u8)
 }
 
-/// Returns the attempt number with which this host forwards a packet to `node`: `attempt`, or one more.
+/// Returns the forwarding count for a packet to `node`: `attempt`, or one more.
 ///
-/// Hosts are tried in a cyclic order, in which each has a rank. One is added if the packet `may_be_routed` and its
-/// sender lies between this host and `node` in that order.
-///
-/// The reason is that the number is kept in the TTL. A host that does not know the VIP routes the packet back to the
-/// owner, and so lowers the number by one. Without the correction, the packet could visit two such hosts in turn
-/// forever.
+/// The count is kept in the TTL, and ends the search at its limit. But a host that does not know the VIP routes the
+/// packet back to the owner (`may_be_routed`), which lowers the count by one. The owner then skips that sender and
+/// tries the next host. Two such hosts would take turns forever, so skipping the sender adds one to the count.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn skip_position(attempt: u32, sender_rank: u32, node: u32, may_be_routed: u32) -> u32 {
@@ -215,7 +214,7 @@ extern "C" fn skip_position(attempt: u32, sender_rank: u32, node: u32, may_be_ro
         return attempt;
     };
 
-    // Ranks form a cycle, so compare the distances from this host.
+    // Hosts are tried in the cyclic order of their ranks. The sender was skipped if it comes before `node`.
     let skips_sender =
         history::distance(here.rank, sender_rank) < history::distance(here.rank, next.rank);
     attempt + u32::from(may_be_routed != 0 && skips_sender)
@@ -280,10 +279,13 @@ pub(super) fn send_back<F: Family>(
 #[inline(always)]
 pub(super) fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    maps::get(F::strays(), &flow).map_or(NO_NODE, |report| report.node as u16)
+    maps::get(F::peer_reports(), &flow).map_or(NO_NODE, |report| report.node as u16)
 }
 
-/// A node's next hop and rank. `None` if it is unreachable or needs NAT, as the client's own host does.
+/// Returns the next hop to `node`, and its place in the order in which hosts are tried.
+///
+/// Returns `None` if the node is unreachable or needs NAT. The client's own host needs NAT, because replies there would
+/// bypass the egress program.
 #[inline(always)]
 pub(super) fn hop_and_rank<F: Family>(ip: &F::Header, node: u16) -> Option<(&'static Hop, u32)> {
     hop_for_client::<F>(F::source(ip), node)
@@ -301,24 +303,32 @@ fn hop_for_client<F: Family>(client: F::Bytes, node: u16) -> Option<(&'static Ho
 }
 
 /// Returns the rank of `node`, its place in the order in which hosts are tried, if this packet can be forwarded to it
-/// without NAT. The check runs in a global function, so that it is verified once and not for each candidate.
+/// without NAT. That depends on the packet's source, because the client's own host needs NAT. The check runs in a
+/// global function, so that it is verified once and not for each candidate.
 #[inline(always)]
 pub(super) fn reachable_rank<F: Family>(ip: &F::Header, node: u16) -> Option<u32> {
     let [high, low] = address_words(&F::address(F::source(ip)).octets);
+    // An IPv4 address is IPv4-mapped, so it is all in the low half.
     let rank = if F::IS_V4 { rank4(low, node.into()) } else { rank6(high, low, node.into()) };
     (rank != NO_RANK).then_some(rank)
 }
 
+/// Returns the place of `node` in the order in which hosts are tried, or [`NO_RANK`] if an IPv4 client's packets cannot
+/// be forwarded to it. As a global function, this is verified only once.
+///
+/// `client_low` is the low half of the client's IPv4-mapped address, whose high half is 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn rank4(low: u64, node: u32) -> u32 {
-    rank_for_client::<V4>(0, low, node)
+extern "C" fn rank4(client_low: u64, node: u32) -> u32 {
+    rank_for_client::<V4>(0, client_low, node)
 }
 
+/// Returns the place of `node` in the order in which hosts are tried, or [`NO_RANK`] if the packets of the IPv6 client
+/// with these address halves cannot be forwarded to it. As a global function, this is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn rank6(high: u64, low: u64, node: u32) -> u32 {
-    rank_for_client::<V6>(high, low, node)
+extern "C" fn rank6(client_high: u64, client_low: u64, node: u32) -> u32 {
+    rank_for_client::<V6>(client_high, client_low, node)
 }
 
 /// Returns the rank of `node`, its place in the order in which hosts are tried, or [`NO_RANK`] if a client's packets

@@ -18,7 +18,8 @@ stage!(run[stray4, stray6, tc_stray4, tc_stray6] = chosen(handle));
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
     let (_, ip, transport) = transport::headers::<F>(packet)?;
-    // A packet that starts a flow gets here only to be forwarded to another host, which a later stage does.
+    // A packet that starts a flow gets here only if this host has no backend for it. The stages for unknown connections
+    // forward it to another host.
     if transport.may_begin_flow() {
         return Some(Verdict::unknown_connection(choice));
     }
@@ -49,6 +50,7 @@ fn recover_handshake<F: Family>(
     transport: &Transport<'_>,
     choice: BackendChoice,
 ) -> Option<F::FlowRecord> {
+    // `ack_number` is 0 if the segment has no ACK.
     if !F::IS_V4 || transport.ack_number == 0 {
         return None;
     }
@@ -57,6 +59,8 @@ fn recover_handshake<F: Family>(
     let backend = maps::BACKENDS.get(id)?;
     let flow_record = F::new_record(F::bytes(&backend.address), backend.port, id);
 
+    // Only the client's direction was in the cache. The record of the backend's replies is still in the half-open
+    // table, and has the ACK number that completes the handshake.
     let reply_record = record::half_open_reply::<F>(flow, &flow_record)?;
     (reply_record.expected_ack() == transport.ack_number).then_some(flow_record)
 }
@@ -64,9 +68,10 @@ fn recover_handshake<F: Family>(
 /// Makes a half-open flow established if the packet acknowledges the backend's sequence number, which a spoofing client
 /// cannot know. `Ok` means that the packet is delivered, and `Err` holds the verdict if it is not.
 ///
-/// Other segments go to the backend without promotion, unless the connection may be on another host. An RST without ACK
-/// is always delivered: the client sends it before retrying when the backend mistook its SYN for an old connection's
-/// (RFC 9293 §3.10.7.3).
+/// Other segments go to the backend without promotion, unless the connection may be on another host.
+///
+/// An RST without ACK is always delivered. A backend in TIME-WAIT may answer a SYN with a mere ACK, and the client then
+/// sends that RST before it retries (RFC 9293 §3.10.7.3).
 #[inline(always)]
 fn promote_if_acknowledged<F: Family>(
     flow: &F::Tuple,
@@ -77,7 +82,7 @@ fn promote_if_acknowledged<F: Family>(
     let (client, _, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, flow_record);
     let reply_record = maps::get(F::half_open_table(), &reply);
-    // This number and the packet's are both 0 if absent.
+    // `expected_ack` is 0 until the backend has answered. `transport.ack_number` is 0 if the packet has no ACK.
     let expected_ack = reply_record.map_or(0, F::FlowRecord::expected_ack);
 
     // During an upgrade, the expected number may not have been copied from the old maps yet, so any number is accepted.

@@ -23,10 +23,10 @@ const SYN_AND_PAYLOAD_LENGTH: u32 = 1 + WORDS as u32 * 4;
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
 const MIN_FRAME: usize = 60;
 
-/// Turns the SYN of a peer's probe into a SYN-ACK that leaves this host but never reaches the peer. A stateful firewall
-/// then treats the probe like a client's forwarded connection, whose replies bypass the peer too.
+/// Turns the SYN of a peer's probe into a SYN-ACK that leaves this host but never reaches the peer.
 ///
-/// The SYN-ACK has the SYN's sequence number, so that the peer can acknowledge it without seeing it.
+/// The probe tests whether a stateful firewall would pass forwarded connections. Their replies bypass the peer, so this
+/// reply must do so too. It reuses the SYN's sequence number, so the peer knows what to acknowledge without seeing it.
 #[inline(always)]
 pub(super) fn send_undeliverable<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
     let ctx = packet.context();
@@ -39,10 +39,11 @@ pub(super) fn send_undeliverable<F: Family>(packet: &mut Packet<'_, impl Hook>) 
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    let segment = cursor.take::<[Word; 5]>()?;
+    let tcp_header = cursor.take::<[Word; 5]>()?;
 
-    // Behind routers, the reply gets a TTL that expires at the last one. On a shared link, it is addressed to this
-    // host's own MAC, and a switch never returns a frame to the port it came from (IEEE 802.1Q §8.6.1).
+    // The peer sends with `DEFAULT_TTL`, so the difference counts the routers. Behind routers, the reply gets a TTL
+    // that expires at the last one. On a shared link, it is addressed to this host's own MAC, and a switch never
+    // returns a frame to the port it came from (IEEE 802.1Q §8.6.1).
     let router_count = DEFAULT_TTL.saturating_sub(F::ttl(ip));
     if router_count > 0 {
         swap_macs(ethernet);
@@ -55,12 +56,14 @@ pub(super) fn send_undeliverable<F: Family>(packet: &mut Packet<'_, impl Hook>) 
     let length = size_of::<TcpHdr>() as u16;
     F::write(ip, own_address, peer, protocol::TCP, length);
     F::set_ttl(ctx, ip, router_count.max(1));
-    rewrite_tcp_header(segment, F::pseudo(own_address, peer, protocol::TCP, length));
+    rewrite_tcp_header(tcp_header, F::pseudo(own_address, peer, protocol::TCP, length));
     Some(Action::Transmit)
 }
 
-/// Rewrites the TCP `header` of a probe's SYN into that of its SYN-ACK, which keeps the SYN's sequence number. The peer
-/// never sees the SYN-ACK, and can thus still acknowledge it.
+/// Rewrites the TCP `header` of a probe's SYN into that of its SYN-ACK.
+///
+/// The peer will never see the SYN-ACK, but must acknowledge it. So its sequence number is one that the peer knows:
+/// that of the SYN.
 #[inline(always)]
 fn rewrite_tcp_header(header: &mut [Word; 5], pseudo_header: Sum) {
     /// The index of the word with the checksum and the urgent pointer.

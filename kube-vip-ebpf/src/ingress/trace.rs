@@ -34,7 +34,8 @@ global!(fn run[trace, tc_trace](packet, action) { write(packet, action).is_some(
 /// Logs one verdict. The addresses are those after rewriting, and the action is an `xdp_action`.
 #[inline(always)]
 fn write(packet: &mut Packet<'_, impl Hook>, action: u64) -> Option<()> {
-    // Kernels before 6.8 verify global functions even if they are never called.
+    // Kernels before 6.8 verify global functions even if they are never called. Whether tracing is on is a load-time
+    // constant, so this test lets the verifier skip the rest while it is off.
     if !is_on() {
         return None;
     }

@@ -68,6 +68,8 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
         let tcp = cursor.take::<TcpHdr>()?;
         let tcp_flags = read_tcp_flags(tcp);
         let opens = tcp_flags.syn && !tcp_flags.ack && !tcp_flags.rst;
+        // Only the ACK of a segment without SYN can complete a handshake. 0 stands for none, so `encode_sequence` makes
+        // any real number non-zero.
         let ack_number = if tcp_flags.ack && !tcp_flags.syn {
             encode_sequence(u32::from_be_bytes(tcp.ack_seq))
         } else {
@@ -86,12 +88,13 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             ack_number,
         })
     } else if protocol == protocol::SCTP {
-        // The common header has the ports, the verification tag and the checksum. The pattern takes the first half of
-        // that checksum. The first chunk's type follows the header. The tag plays the role of TCP's acknowledgement
-        // number.
+        // The common header has the ports, the verification tag and a 32-bit checksum. `check` gets only half of that,
+        // since SCTP headers are never rewritten.
         let HeaderPair(HeaderPair(source, destination), HeaderPair(tag, HeaderPair(check, _))) =
             cursor.take::<Sctp>()?;
+        // The first chunk's type follows the header.
         let opens = cursor.peek::<u8>() == Some(INIT);
+        // The tag plays the role of TCP's acknowledgement number.
         let ack_number = encode_sequence(u32::from_be_bytes(*tag));
         let ports = ports(*source, *destination, protocol);
 
@@ -131,7 +134,8 @@ fn ports(source: [u8; 2], destination: [u8; 2], protocol: u8) -> Ports {
 
 impl<'a> Transport<'a> {
     /// Borrows the ports and the checksum of a fast-path TCP or UDP header, for rewriting. The TCP flags are not read.
-    /// `pseudo_header` is the sum that tells whether the checksum may be partial (offloaded).
+    ///
+    /// `pseudo_header` is the sum of the packet's pseudo-header. A checksum that equals it may be partial (offloaded).
     #[inline(always)]
     pub(super) fn plain(
         ctx: impl Hook,
@@ -139,7 +143,7 @@ impl<'a> Transport<'a> {
         ports: Ports,
         header: &'a mut plain::Transport,
     ) -> Self {
-        // In 16-bit fields, UDP's checksum is the fourth and TCP's the ninth.
+        // Split the 20 bytes into 16-bit fields. UDP's checksum is at byte 6, and TCP's at byte 16.
         let ([source, destination, _, udp_check, _, _, _, _, tcp_check, _], _) =
             header.as_chunks_mut()
         else {
@@ -246,8 +250,9 @@ impl<'a> Transport<'a> {
         let is_udp = !self.is_tcp();
         // A zero UDP checksum means "none" (RFC 768) and must stay zero.
         if is_udp && u16::from_ne_bytes(*self.check) == 0 {
-            // Without a checksum, nothing offsets the new ports in the kernel's sum of the whole packet (`skb->csum`).
-            // The code that rewrites the IP header accounts for the addresses.
+            // The kernel may hold a sum of the whole packet (`skb->csum`). A new checksum would cancel out the new
+            // ports in it. There is none, so their change is reported. The code that rewrites the IP header reports the
+            // addresses.
             ctx.update_packet_sum(ports);
         } else {
             let may_be_partial = self.may_be_partial;

@@ -18,6 +18,8 @@ use crate::{count, log, ownership};
 
 stage!(run[unbalanced4, unbalanced6, tc_unbalanced4, tc_unbalanced6] = raw(stage));
 
+/// Decides on a packet to one of our addresses that matches no frontend, and returns a packed [`Verdict`]. The stage
+/// needs no argument.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).pack()
@@ -45,12 +47,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
 
     // Look at the ports, if there are any. The kind of payload is kept packed, because older verifiers reject the
     // enum's uninitialised byte.
-    let payload = PackedPayload::from(F::skip_to_payload(ctx, ip, &mut cursor));
+    let packed_payload = PackedPayload::from(F::skip_to_payload(ctx, ip, &mut cursor));
     let mut is_for_backend = false;
     let mut may_be_tcp_probe = false;
     let mut opens_connection = false;
     if let Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) =
-        payload.payload().protocol()
+        packed_payload.unpack().protocol()
         && let Some(transport) = transport::parse(&mut cursor, protocol)
     {
         // `OWN` marks the one host address to which peers send their probes.
@@ -67,13 +69,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     }
 
     let is_from_peer = agent::attempt_if_from_peer::<F>(ethernet, ip).is_some();
-    // Any fixed address of this host: it does not move between hosts (`VIRTUAL`), and is assigned here (`HELD`). The
-    // kernel delivers packets for it locally, so they cannot loop.
+    // A host address is assigned here (`HELD`) and is not a VIP (`VIRTUAL`).
     let is_host_address = address_entry.flags & VIRTUAL == 0 && address_entry.flags & HELD != 0;
     if is_from_peer && (!is_host_address || node::is_tunnelled(&ethernet.src_addr)) {
-        // A peer has forwarded this for a frontend that is not known here yet. The kernel would route the packet in a
-        // loop, and an RST would kill a valid connection. Dropping also keeps tunnels from reaching the host's own
-        // ports.
+        // A peer has forwarded this for a frontend that is not known here yet, and an RST would kill a valid
+        // connection. Unless it is for a host address, the kernel would route it in a loop. A packet out of a tunnel is
+        // dropped even then, so that tunnels cannot reach the host's own ports.
         count::reason(Reason::UnknownFromAgent);
         log::rare(ctx, Reason::UnknownFromAgent, ethernet.src_addr);
         return Verdict::done(Action::Drop);
@@ -87,13 +88,22 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         return if may_be_tcp_probe { Verdict::PROBE } else { Verdict::done(Action::Next) };
     }
 
-    handle_at_vip::<F>(ctx, ethernet, ip, &mut cursor, address_entry, payload, opens_connection)
+    handle_at_vip::<F>(
+        ctx,
+        ethernet,
+        ip,
+        &mut cursor,
+        address_entry,
+        packed_payload,
+        opens_connection,
+    )
 }
 
 /// Decides on a packet to a VIP or Service address that matches no frontend. Echo requests are answered, and the rest
 /// reaches the kernel only if the address is assigned to this host (`HELD`).
 ///
-/// The cursor is at the payload of an ICMP packet. `opens_connection` says that the packet is a SYN or an SCTP INIT.
+/// For an ICMP packet, the cursor is at the ICMP header. `opens_connection` says that the packet is a SYN or an SCTP
+/// INIT.
 #[inline(always)]
 fn handle_at_vip<F: Family>(
     ctx: impl Hook,
@@ -101,25 +111,27 @@ fn handle_at_vip<F: Family>(
     ip: &mut F::Header,
     cursor: &mut Cursor<'_>,
     vip: &Vip,
-    payload: PackedPayload,
+    packed_payload: PackedPayload,
     opens_connection: bool,
 ) -> Verdict {
-    if payload.payload() == Payload::Protocol(F::ICMP)
+    if packed_payload.unpack() == Payload::Protocol(F::ICMP)
         && let Some(action) = echo::handle::<F>(ctx, ethernet, ip, cursor, vip)
     {
         return Verdict::done(action);
     }
 
     if vip.flags & HELD == 0 {
-        // The address is changing hands. A retry may succeed in a moment, whereas a reset would be final.
+        // Drop instead of resetting if a retry may succeed in a moment. Any packet may succeed if the address comes
+        // back to this host. If it has moved to another host, only a new connection can.
         if may_regain_address(vip) || (opens_connection && has_moved(vip)) {
             count::reason(Reason::Unsettled);
             return Verdict::done(Action::Drop);
         }
-        return reject_not_held::<F>(ethernet, payload.payload());
+        return reject_not_held::<F>(ethernet, packed_payload.unpack());
     }
 
-    // At a Service address, only replies may reach the kernel.
+    // A `GUARDED` address, such as a Service's, does not expose the host's other ports. Only replies to the host's own
+    // connections pass.
     if vip.flags & GUARDED != 0 {
         return Verdict::REPLIES_ONLY;
     }
@@ -141,32 +153,34 @@ fn is_probe_port(port: u16) -> bool {
     port != 0 && SETTINGS.get(0).is_some_and(|settings| settings.probe_port == port)
 }
 
-/// Whether a VIP that is not assigned to this host now may be assigned again in a moment, as after the agent's restart.
-/// The kernel then still has the connections, which a reset would end.
+/// Whether this host may get a VIP back in a moment, as after the agent's restart. The kernel then still has the
+/// connections, which a reset would end.
 #[inline(always)]
 fn may_regain_address(vip: &Vip) -> bool {
     let has_other_owner = match vip.owner {
-        // The agent sets these two flags only if hosts elect an owner. Without an election the owner is always unknown,
-        // and is assumed to be another host.
+        // No owner is known. If hosts elect one, it may become this host. Otherwise it is assumed to be another host.
+        // The agent sets either of these two flags only if there is an election.
         UNKNOWN_OWNER => SETTINGS
             .get(0)
             .is_none_or(|settings| settings.flags & (ADDRESSES_EXPIRE | REPLICATES) == 0),
-        // The owner cannot be identified, so it is not certain that another host has taken the VIP.
+        // `ANYONE` stands for an owner that may not be a known peer, so it is not certain that another host has the
+        // VIP.
         ANYONE => false,
         owner => owner != THIS_NODE.into(),
     };
 
-    // Routed VIPs have no single owner. A host that has owned the VIP for a second (`is_settled`) would have assigned
-    // it already.
+    // Only a VIP (`VIRTUAL`) that is not `ROUTED` has a single owner. A host that has owned it for a second
+    // (`is_settled`) would have assigned it already.
     vip.flags & (VIRTUAL | ROUTED) == VIRTUAL && !has_other_owner && !ownership::is_settled(vip)
 }
 
-/// Whether another host owns the address. It may accept a connection that is retried after its announcement.
+/// Whether a known peer owns the VIP. Once that peer has announced the VIP, a client's repeated SYN will reach it.
 #[inline(always)]
 fn has_moved(vip: &Vip) -> bool {
-    let is_named =
+    let is_owned_by_peer =
         vip.owner != UNKNOWN_OWNER && vip.owner != ANYONE && vip.owner != THIS_NODE.into();
-    is_named && vip.flags & (VIRTUAL | ROUTED) == VIRTUAL
+    // Only a VIP (`VIRTUAL`) that is not `ROUTED` has a single owner.
+    is_owned_by_peer && vip.flags & (VIRTUAL | ROUTED) == VIRTUAL
 }
 
 /// Rejects a packet for a VIP that is not a local address, which the kernel would route out again. Unicast TCP gets an

@@ -11,9 +11,11 @@ use crate::{maps, record};
 
 stage!(run[uncopied4, uncopied6, tc_uncopied4, tc_uncopied6] = raw(stage));
 
+/// Delivers a segment whose flow record an upgrade has not copied from the old maps yet. Any other connection stays
+/// unknown. Takes a packed [`BackendChoice`], and returns a packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let choice = BackendChoice::unpack(word);
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_choice: u64) -> u64 {
+    let choice = BackendChoice::unpack(packed_choice);
     handle::<F>(packet, choice).unwrap_or(Verdict::unknown_connection(choice)).pack()
 }
 
@@ -24,6 +26,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
+    // The table must select this host, and nothing may suggest that it has selected another one before.
     let is_here = choice.slot.node() == THIS_NODE && !choice.may_be_elsewhere();
     if !is_here || !maps::is_upgrade_copying_flows() {
         return None;

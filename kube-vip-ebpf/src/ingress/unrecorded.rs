@@ -12,14 +12,14 @@ use crate::packet::Packet;
 
 stage!(run[unrecorded4, unrecorded6, tc_unrecorded4, tc_unrecorded6] = chosen(handle));
 
-/// Handles a new flow for which the flow tables have no room yet. One that is left to a service proxy such as
-/// kube-proxy needs no record, and passes to the kernel. `None` drops any other.
+/// Handles a new flow for which the flow tables have no room yet. If a service proxy such as kube-proxy serves it, it
+/// needs no record and passes to the kernel. Otherwise this returns `None`, which drops the packet.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let (_, ip, transport) = transport::headers::<F>(packet)?;
 
-    // The proxy appears as a backend with the frontend's own address and port. Only a client's own packet to a host
-    // address qualifies, because the later packets of such a flow reach the kernel without a record.
+    // Later packets of the flow will be unknown here. Unknown packets reach the kernel only at a host address, and only
+    // if they come directly from the client. The proxy appears as a backend with the frontend's own address and port.
     let id = choice.slot.backend();
     let is_for_proxy = choice.is_host_address
         && !choice.is_from_peer()

@@ -128,7 +128,7 @@ impl Verdict {
         Self::new(REDIRECT | ifindex as u64)
     }
 
-    /// A transport header is at this offset.
+    /// Returns the verdict that goes on to select a backend, for a packet whose transport header is at `offset`.
     #[inline(always)]
     pub const fn select_backend(offset: TransportOffset) -> Self {
         Self::new(SELECT_BACKEND | offset.to_bits())
@@ -146,9 +146,10 @@ impl Verdict {
         Self::new(ADMIT_FLOW | choice.pack())
     }
 
-    /// The first packet of a flow that the backend's host has returned.
+    /// Returns the verdict that gives a new flow to this host's service proxy, such as kube-proxy. It is for a flow
+    /// that the backend's host has sent back for lack of a route to the client.
     #[inline(always)]
-    pub(super) const fn proxy(choice: BackendChoice) -> Self {
+    pub(super) const fn leave_to_proxy(choice: BackendChoice) -> Self {
         Self::new(PROXY | choice.pack())
     }
 
@@ -158,7 +159,8 @@ impl Verdict {
         Self::new(CREATE_FLOW | choice.pack() | (port as u64) << PORT_SHIFT)
     }
 
-    /// The source port collides with another flow to the same backend; holds the number of failed search rounds.
+    /// Returns the verdict that searches for a substitute source port, because another flow uses the client's own
+    /// towards the same backend. The search stage runs repeatedly, and `round` counts its failed runs.
     #[inline(always)]
     pub const fn search_client_port(choice: BackendChoice, round: u8) -> Self {
         Self::new(SEARCH_CLIENT_PORT | choice.pack() | (round as u64) << ROUND_SHIFT)
@@ -170,7 +172,8 @@ impl Verdict {
         Self::new(NAT | choice.pack())
     }
 
-    /// The slot maps to a peer, but the connection may use NAT from before that peer had an agent.
+    /// Returns the verdict that looks for an existing NAT flow, and otherwise forwards the packet to a peer. Hosts
+    /// without an agent are reached by NAT, so such a flow may date from before that peer's agent started.
     #[inline(always)]
     pub const fn try_nat_then_peer(choice: BackendChoice) -> Self {
         Self::new(TRY_NAT_THEN_PEER | choice.pack())
@@ -182,13 +185,15 @@ impl Verdict {
         Self::new(ADMIT_NAT_FLOW | choice.pack() | (former_port as u64) << PORT_SHIFT)
     }
 
-    /// The first search round for a packed [`Self::admit_nat_flow`], which keeps its former port.
+    /// Returns the verdict that starts the search for a new NAT flow's source port. It keeps the packed `arguments` of
+    /// [`Self::admit_nat_flow`]: the chosen backend, and the port to try first.
     #[inline(always)]
-    pub(super) const fn first_nat_port(word: u64) -> Self {
-        Self::new(SEARCH_NAT_PORT | word & !STAGE_MASK)
+    pub(super) const fn start_nat_port_search(arguments: u64) -> Self {
+        Self::new(SEARCH_NAT_PORT | arguments & !STAGE_MASK)
     }
 
-    /// A new NAT flow needs a source port; holds the number of failed search rounds.
+    /// Returns the verdict that continues the search for a new NAT flow's source port. The search stage runs
+    /// repeatedly, and `round` counts its failed runs.
     #[inline(always)]
     pub const fn search_nat_port(choice: BackendChoice, round: u8) -> Self {
         Self::new(SEARCH_NAT_PORT | choice.pack() | (round as u64) << ROUND_SHIFT)
@@ -200,7 +205,8 @@ impl Verdict {
         Self::new(RECORD_NAT_FLOW | choice.pack() | (port as u64) << PORT_SHIFT)
     }
 
-    /// A mid-connection segment without an established flow record.
+    /// Returns the verdict that looks for an existing NAT flow, but opens none. It is for a packet without an
+    /// established flow.
     #[inline(always)]
     pub const fn try_nat_flow(choice: BackendChoice) -> Self {
         Self::new(TRY_NAT_FLOW | choice.pack())
@@ -230,7 +236,7 @@ impl Verdict {
         Self::new(REFUSE | refusal.pack())
     }
 
-    /// A stage's return value.
+    /// Returns the verdict as the plain number that eBPF global functions pass to each other.
     #[inline(always)]
     pub const fn pack(self) -> u64 {
         self.0.get()
@@ -242,22 +248,28 @@ impl Verdict {
         (word >> PORT_SHIFT) as u16
     }
 
-    /// The search round in a packed `search_nat_port` or `search_client_port`. Returns 0 if those bits hold a port, as
-    /// in the first round.
+    /// Returns the number of failed rounds from the packed verdict of a search for a free source port.
+    ///
+    /// The same bits may hold a port instead, but only in the first round. Values from `MIN_PORT` on are ports, and
+    /// yield 0.
     #[inline(always)]
-    pub(super) const fn round(word: u64) -> u8 {
+    pub(super) const fn search_round(word: u64) -> u8 {
         let round = (word >> ROUND_SHIFT) as u16;
         if round < MIN_PORT { round as u8 } else { 0 }
     }
 
-    /// The former port in a packed `search_nat_port`, or else `default`.
+    /// Returns the NAT port of the connection that a new flow replaces, from the packed verdict of its port search, or
+    /// `default` if there is none.
+    ///
+    /// The same bits may hold the search round instead, which is always below `MIN_PORT`.
     #[inline(always)]
     pub(super) const fn former_port_or(word: u64, default: u16) -> u16 {
         let port = Self::port(word);
         if port < MIN_PORT { default } else { port }
     }
 
-    /// Whether a packed verdict is an [`Action`] that needs no further stage.
+    /// Whether a packed verdict is an [`Action`] that needs no further stage. A first fragment always needs one more,
+    /// which records its verdict for the later fragments.
     #[inline(always)]
     pub(super) const fn is_final(word: u64) -> bool {
         word & (STAGE_MASK | FIRST_FRAGMENT) == DONE

@@ -54,43 +54,59 @@ struct Step {
 impl Step {
     const STAY: Self = Self::to(NO_NODE, 0);
 
+    /// Builds the step that sends the datagram to `node` with the forwarding count `attempt`. It is counted like any
+    /// packet that is passed on to another candidate host.
     #[inline(always)]
     const fn to(node: u16, attempt: u8) -> Self {
         Self { node, attempt, reason: Reason::SecondChance }
     }
 
+    /// Builds the step that sends the datagram to a `node` that has reported having its UDP session. Such steps have a
+    /// counter of their own.
     #[inline(always)]
     const fn to_reporter(node: u16, attempt: u8) -> Self {
         Self { node, attempt, reason: Reason::StrayLed }
     }
 }
 
+/// Whether this forwarding count, which peers encode in the TTL, marks a visit: the datagram was sent to a host only to
+/// look for its UDP session there.
 #[inline(always)]
 pub(super) const fn is_visit(attempt: u8) -> bool {
     attempt == FIRST_VISIT || attempt == SECOND_VISIT
 }
 
-/// Whether a datagram that came with the attempt number `arrived` goes back with the number `next`.
+/// Whether a datagram goes back to its sender after looking for its UDP session here in vain. It came with the
+/// forwarding count `arrived`, and leaves with `next`.
+///
+/// A return lowers the count by one, just as a kernel lowers the TTL when it routes the datagram back.
 #[inline(always)]
 pub(super) const fn is_return(arrived: u8, next: u8) -> bool {
     is_visit(arrived) && next == arrived - 1
 }
 
-/// Entry point of the stage. `word` is the packed verdict that would start the flow, and is returned unchanged if the
-/// datagram stays on this host.
+/// Sends a datagram to other hosts that may have its UDP session, before it starts a new flow here.
+///
+/// `verdict` is the packed verdict that would start the flow. It is returned unchanged if the datagram stays on this
+/// host.
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let needs_nat = word & STAGE_MASK == ADMIT_NAT_FLOW;
-    handle::<F>(packet, BackendChoice::unpack(word), needs_nat).map_or(word, Verdict::pack)
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
+    let needs_nat = verdict & STAGE_MASK == ADMIT_NAT_FLOW;
+    handle::<F>(packet, BackendChoice::unpack(verdict), needs_nat).map_or(verdict, Verdict::pack)
 }
 
 /// Looks for a UDP datagram's session on other hosts before it starts a new flow here. Returns `None` if the datagram
 /// stays on this host.
 ///
-/// The datagram is sent on up to two visits to hosts that may have the session, and a host without it sends the
-/// datagram back. An attempt number, encoded in a reserved TTL, shows how far this search has come: 0 at its start,
-/// `FIRST_VISIT` (3) and `SECOND_VISIT` (6) on a visit, and one less on the way back. `needs_nat` says that the new
-/// flow would use NAT.
+/// The datagram visits at most two hosts, and a host without the session sends it back. A number in its TTL shows the
+/// progress:
+///
+/// * 0: the search has not begun.
+/// * 3 (`FIRST_VISIT`), and 2 on the way back.
+/// * 6 (`SECOND_VISIT`), and 5 on the way back, which ends the search.
+/// * 4 (`LAST`): the receiver must keep the datagram.
+///
+/// `needs_nat` says that the new flow would use NAT.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -102,8 +118,7 @@ fn handle<F: Family>(
 
     // A datagram that comes directly from a client gets its initial attempt number.
     let attempt = choice.attempt.unwrap_or(mark::entry(F::ttl(ip)));
-    // Numbers from `LAST` (4) on end the search, except that of the second visit. A NAT flow searches only if it comes
-    // directly from the client.
+    // A NAT flow searches only if it comes directly from the client.
     let must_stay =
         (attempt >= LAST && attempt != SECOND_VISIT) || (needs_nat && choice.is_from_peer());
     if !transport.is_udp() || must_stay {
@@ -114,7 +129,7 @@ fn handle<F: Family>(
     let mut step = if is_visit(attempt) {
         end_visit::<F>(ethernet, ip, transport.ports, attempt)
     } else {
-        // Skip the host that has just returned the datagram. Its rank identifies it.
+        // Skip the host that has just returned the datagram. A host may have several node indices, but only one `rank`.
         let visited_rank =
             if attempt == FIRST_ATTEMPT { NO_RANK } else { rank_of(sender_node(ethernet)) };
         next_visit::<F>(ip, transport.ports, choice, visited_rank, needs_nat)
@@ -138,21 +153,22 @@ fn handle<F: Family>(
     Some(verdict)
 }
 
-/// Chooses where a datagram goes after it has looked for its UDP session on this host in vain. On the first of its two
-/// visits, it may go on to a host that has reported the session. Otherwise it returns to its sender.
+/// Chooses where a datagram goes that a peer has sent here to look for its UDP session, which this host lacks.
 ///
-/// `attempt` is the number in the datagram's TTL that says which visit this is. A return lowers it by one, just as the
-/// kernel of a host without our programs would when it routes the datagram back.
+/// A datagram makes at most two such visits, and `attempt` says which one this is. After the first, it may go on to a
+/// host that has reported the session. Otherwise it returns to its sender.
 #[inline(always)]
 fn end_visit<F: Family>(ethernet: &EthHdr, ip: &F::Header, ports: Ports, attempt: u8) -> Step {
     let sender = sender_node(ethernet);
     if attempt == FIRST_VISIT {
         let reporter = find_and_refresh_reporter::<F>(ip, ports);
-        // The reporting host must be reachable, and must not be the sender, which is identified by its rank.
+        // The reporting host must be reachable, and must not be the sender, which may have several node indices but
+        // only one `rank`.
         if can_visit::<F>(ip, reporter, rank_of(sender)) {
             return Step::to_reporter(reporter, SECOND_VISIT);
         }
     }
+    // A return lowers the number by one, just as a kernel lowers the TTL when it routes the datagram back.
     Step::to(sender, attempt - 1)
 }
 
@@ -173,8 +189,8 @@ fn next_visit<F: Family>(
         return Step::STAY;
     };
     let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
-    // The attempt number in the datagram's TTL says which of its two visits it is on. One less means that it returns
-    // from that visit.
+    // A datagram visits at most two hosts, and a number in its TTL says which visit it is on. If it has been passed on
+    // before, only the second visit is left.
     let visit_attempt = if choice.is_second_chance() { SECOND_VISIT } else { FIRST_VISIT };
 
     // A peer has sent the datagram here, but this host's table may differ, and name another host for the slot.
@@ -182,7 +198,7 @@ fn next_visit<F: Family>(
         if choice.is_from_peer() { maps::node_index(choice.slot) as u16 } else { NO_NODE };
     if can_visit::<F>(ip, slot_node, NO_RANK) && !pick::local_slot(frontend, hash).is_some() {
         // This host has no backend, so the slot's host takes over the search, as if the datagram returned to it from a
-        // visit.
+        // visit. A return has the visit's number minus one.
         return Step::to(slot_node, visit_attempt - 1);
     }
 
@@ -200,7 +216,8 @@ fn next_visit<F: Family>(
 
     let History([newest, second, third, oldest]) = pick::history(frontend, hash);
     if needs_nat {
-        // The visited host would keep a new flow. An earlier host than the newest may have only terminating Pods left.
+        // A datagram that needs NAT cannot come back, so the visited host would serve it even if it is new. Only the
+        // most recent host is tried, because older ones may have only terminating Pods left.
         let can_visit_newest = can_visit::<F>(ip, newest, visited_rank);
         return if can_visit_newest { Step::to(newest, visit_attempt) } else { Step::STAY };
     }
@@ -215,8 +232,10 @@ fn next_visit<F: Family>(
     Step::STAY
 }
 
-/// Whether a datagram should look for its UDP session on the previous hosts of its Maglev slot. It should while they
-/// may have sessions that they have not reported: shortly after a table change, or if reports are unavailable.
+/// Whether a datagram should look for its UDP session on the hosts that earlier Maglev tables have selected for it.
+///
+/// Hosts report their sessions to each other, so the search is needed only while such reports may be missing: shortly
+/// after a table change, or if a peer cannot send any.
 #[inline(always)]
 fn searches_history(frontend: Frontend, choice: BackendChoice, needs_nat: bool) -> bool {
     // With session affinity, the table may still name an unresponsive host, from which no datagram would return.
@@ -225,26 +244,27 @@ fn searches_history(frontend: Frontend, choice: BackendChoice, needs_nat: bool) 
         return false;
     }
 
-    // Without reports, the search has no time limit. NAT flows are the exception, as explained below.
+    // Without reports, the search has no time limit, unless the flow needs NAT.
     if !needs_nat && maps::lacks_reports() {
         return true;
     }
 
-    // The search has a cost in two cases. If the slot has no backend, it delays the refusal. If the flow should use
-    // NAT, the visited host keeps it instead. So it then lasts only for the moments in which hosts may still be
-    // switching to the new table.
+    // In two cases the search is limited to the moments in which hosts switch to the new table. Without a backend, it
+    // would delay the refusal. With NAT, the datagram cannot come back, so an old host would get a new flow.
     let extra_seconds = if needs_nat || !choice.slot.is_some() { 0 } else { SEARCH_SECONDS };
     pick::has_changed_within(extra_seconds, frontend)
 }
 
-/// Whether this host may have reports of the frontend's UDP sessions that the new hosts of moved slots lack.
+/// Whether this host must check the peers' reports of UDP sessions before it forwards a datagram of this frontend.
+/// After a table change, the host that the table selects may not know yet where a session is.
 #[inline(always)]
 pub(super) fn may_have_session_reports(frontend: &Frontend) -> bool {
     recently_moved(frontend.id, frontend.slots) != 0
 }
 
-/// Returns 1 if this host may know of UDP sessions that their slots' new hosts do not know of. Hosts must exchange
-/// reports of sessions, and either the table has changed recently, or a peer has no agent to take part.
+/// Returns 1 if this host may know better where a UDP session is than the host that the Maglev table selects. That is
+/// possible after a recent table change, and while some peer has no agent. It is never so if hosts exchange no reports
+/// of their sessions.
 ///
 /// The table is that of frontend `id`, and has `slots` slots. As a global function, this is verified only once.
 #[unsafe(no_mangle)]
@@ -267,8 +287,8 @@ pub(super) fn to_reporter<F: Family>(
     ports: Ports,
     choice: BackendChoice,
 ) -> Option<Verdict> {
-    // A datagram that a peer has routed back must not circle. Its TTL shows that: it is near the range that peers
-    // reserve for forwarding, or no higher than the TTL with which they deliver packets.
+    // A datagram that a peer has routed back must not circle. It is recognised by its TTL, which peers overwrite: with
+    // a high, reserved value when they forward a packet, and with `DELIVERED_TTL` when they deliver it.
     let may_have_returned = F::ttl(ip) <= DELIVERED_TTL || loops::is_near_reserved_ttl(F::ttl(ip));
     if may_have_returned || !maps::replicates_flows() {
         return None;
@@ -281,6 +301,7 @@ pub(super) fn to_reporter<F: Family>(
     }
 
     let verdict = send_to_peer::<F>(ctx, ethernet, ip, reporter, FIRST_ATTEMPT)?;
+    // This counts the packets that have followed a peer's report.
     count::reason(Reason::StrayLed);
     Some(verdict)
 }
@@ -290,17 +311,20 @@ pub(super) fn to_reporter<F: Family>(
 #[inline(always)]
 fn find_and_refresh_reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    let Some(report) = maps::get_mut(F::strays(), &flow) else {
+    let Some(report) = maps::get_mut(F::peer_reports(), &flow) else {
         return NO_NODE;
     };
 
+    // For UDP, `since` is the time of the report's last use.
     report.since = maps::clock();
     report.node as u16
 }
 
-/// Whether `node` is a reachable peer, other than the one with `visited_rank`.
+/// Whether a datagram can be sent to `node` to look for its UDP session. The node must be a reachable peer, and must
+/// not have `visited_rank`, which identifies the host that was just tried.
 #[inline(always)]
 pub(super) fn can_visit<F: Family>(ip: &F::Header, node: u16, visited_rank: u32) -> bool {
+    // Index 0 means no node, and all peers have higher indices than this host.
     node > THIS_NODE && reachable_rank::<F>(ip, node).is_some_and(|rank| rank != visited_rank)
 }
 

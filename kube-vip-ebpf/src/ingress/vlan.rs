@@ -13,7 +13,7 @@ use network_types::arp::ArpHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 
 use super::{Action, nd};
-use crate::family::{Family, Halves, V4, V6};
+use crate::family::{Family, Ipv6Address, V4, V6};
 use crate::frame::{Cursor, HeaderPair, Word};
 use crate::hook::{Headroom, Hook, Raw};
 use crate::maps::FILTER;
@@ -21,7 +21,7 @@ use crate::packet::Packet;
 use crate::{count, ethertype};
 
 /// Both Ethernet addresses.
-type Addresses = [Word; 3];
+type MacAddresses = [Word; 3];
 
 /// Two raw VLAN tags (TPID and TCI), with the outer one in the low half. An absent tag is 0.
 type Tags = u64;
@@ -49,9 +49,10 @@ pub fn pop(packet: &mut Packet<'_, impl Hook>) -> Tags {
 #[inline(always)]
 fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
     let mut cursor = Cursor::new(packet);
-    let addresses = *cursor.take::<Addresses>()?;
+    let mac_addresses = *cursor.take::<MacAddresses>()?;
     let outer = u32::from_ne_bytes(*cursor.take::<Word>()?);
 
+    // The inner tag stays 0 if there is only one.
     let mut inner = 0;
     // A tag begins with an EtherType (TPID), which shows whether a second one follows.
     if let Some([tpid0, tpid1, tci0, tci1]) = cursor.peek::<Word>()
@@ -68,14 +69,15 @@ fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
 
     // Shorten the frame at its front, and write the MAC addresses again at the new start.
     packet.adjust_head(Headroom::Bytes(-tags_length(inner)))?;
-    *Cursor::new(packet).take::<Addresses>()? = addresses;
+    *Cursor::new(packet).take::<MacAddresses>()? = mac_addresses;
     Some(u64::from(outer) | u64::from(inner) << 32)
 }
 
-/// Length of the tags, given the inner one or 0.
+/// Returns the length in bytes of a frame's one or two VLAN tags, which take a `Word` each. `inner_tag` is the second
+/// tag, or 0 if there is none.
 #[inline(always)]
-const fn tags_length(inner: u32) -> i32 {
-    (if inner == 0 { size_of::<Word>() } else { 2 * size_of::<Word>() }) as i32
+const fn tags_length(inner_tag: u32) -> i32 {
+    (if inner_tag == 0 { size_of::<Word>() } else { 2 * size_of::<Word>() }) as i32
 }
 
 /// Whether the packet at the cursor may concern one of our addresses, according to their bitmap `filter`. IP packets
@@ -102,10 +104,11 @@ fn may_concern_us(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool
 /// Whether the source or the target of the neighbour discovery packet at the cursor is in the bitmap `filter`.
 #[inline(always)]
 fn has_source_or_target_in(cursor: &Cursor<'_>, filter: &Filter) -> bool {
+    // The IPv6 header is followed by eight bytes of ICMPv6 header, and then by the target address.
     let headers = cursor.peek::<HeaderPair<Ipv6Hdr, HeaderPair<[Word; 2], [u8; 16]>>>();
     headers.is_some_and(|HeaderPair(ip, HeaderPair(_icmp_header, target))| {
         V6::filter_bit(V6::source(&ip)).is_set(filter)
-            || V6::filter_bit(Halves::of(&target)).is_set(filter)
+            || V6::filter_bit(Ipv6Address::from_octets(&target)).is_set(filter)
     })
 }
 
@@ -134,13 +137,13 @@ pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 
 /// Inserts one or two tags after the MAC addresses. `None` if the frame cannot grow.
 #[inline(always)]
 fn push_onto(packet: &mut Packet<'_, impl Hook>, tags: Tags) -> Option<()> {
-    let addresses = *Cursor::new(packet).take::<Addresses>()?;
+    let addresses = *Cursor::new(packet).take::<MacAddresses>()?;
     let outer = tags as u32;
     let inner = (tags >> 32) as u32;
     packet.adjust_head(Headroom::Bytes(tags_length(inner)))?;
 
     let mut cursor = Cursor::new(packet);
-    *cursor.take::<Addresses>()? = addresses;
+    *cursor.take::<MacAddresses>()? = addresses;
     *cursor.take::<Word>()? = outer.to_ne_bytes();
     if inner != 0 {
         *cursor.take::<Word>()? = inner.to_ne_bytes();
