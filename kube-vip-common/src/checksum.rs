@@ -30,7 +30,8 @@ impl Sum {
     /// Folds to 16 bits; at most 2^16 words may have been added.
     #[inline(always)]
     const fn fold(self) -> u16 {
-        // The factor is (2^64 - 1) / 0xffff, so the top 16 bits are the sum modulo 0xffff, from 1 to 0xffff.
+        // The factor has a 1 in each 16-bit lane. So the product's top lane adds up all four lanes of the sum, and the
+        // lanes below it supply the end-around carry. A non-zero sum yields 1 to 0xffff.
         (self.0.wrapping_mul(0x0001_0001_0001_0001) >> 48) as u16
     }
 

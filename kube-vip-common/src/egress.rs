@@ -8,15 +8,17 @@ use crate::assert_size;
 /// Maximum number of Services with egress.
 pub const MAX_SERVICES: usize = 1024;
 
+/// Returns the number of the block of 256 ports that contains `port`.
 #[inline(always)]
 pub const fn block(port: u16) -> u8 {
     (port >> 8) as u8
 }
 
-/// Excludes the system ports (RFC 6335 §6) and Kubernetes' default node ports.
+/// Whether Pods' outgoing connections may take their source ports from this block of 256 ports. The blocks with system
+/// ports (RFC 6335 §6) or Kubernetes' default node ports are excluded.
 #[inline(always)]
-pub const fn is_usable(number: u8) -> bool {
-    number >= block(1024) && (number < block(30000) || number > block(32767))
+pub const fn is_usable(block_number: u8) -> bool {
+    block_number >= block(1024) && (block_number < block(30000) || block_number > block(32767))
 }
 
 /// The entry of [`Tunnels`] for protocols without ports. No node can claim this block.

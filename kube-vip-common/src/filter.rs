@@ -35,6 +35,7 @@ impl Bit {
     /// Hashes an IPv4 address, given as `u32::from_ne_bytes` of its octets.
     #[inline(always)]
     pub const fn of_v4(address: u32) -> Self {
+        // Fibonacci hashing: multiply by 2^32 divided by the golden ratio, and keep the top 16 bits.
         Self((address.wrapping_mul(0x9e37_79b1) >> 16) as u16)
     }
 

@@ -136,20 +136,22 @@ pub const STATE: u16 = ENDS | UNACKNOWLEDGED | IDLE_STEPS;
 /// Seconds that a closed flow stays valid, to allow for retransmitted final segments and forged RSTs.
 const LINGER_SECONDS: u32 = 2;
 
-/// Whether a closed connection has outlived its linger time, so that its tuple may now be in use on another host.
+/// Whether a connection is closed or reset (`is_over`), and has been silent for more than `LINGER_SECONDS` since. Its
+/// tuple may then be in use on another host.
 #[inline(always)]
-pub const fn has_ended(flags: u16, seen: u32, now: u32) -> bool {
-    is_over(flags) && now.wrapping_sub(seen) > LINGER_SECONDS
+pub const fn has_ended(flags: u16, last_seen: u32, now: u32) -> bool {
+    is_over(flags) && now.wrapping_sub(last_seen) > LINGER_SECONDS
 }
 
 /// Seconds in TIME-WAIT, during which a new connection with the same ports is mistaken for the old one (RFC 9293
 /// §3.6.1; `TCP_TIMEWAIT_LEN` in Linux).
 const TIME_WAIT: u32 = 60;
 
-/// Whether a closed connection has also left TIME-WAIT on the backend.
+/// Whether the backend's kernel has forgotten a connection: it is closed or reset (`is_over`), and TIME-WAIT has
+/// passed. Times are in seconds.
 #[inline(always)]
-pub const fn is_forgotten(flags: u16, seen: u32, now: u32) -> bool {
-    is_over(flags) && now.wrapping_sub(seen) > TIME_WAIT
+pub const fn is_forgotten(flags: u16, last_seen: u32, now: u32) -> bool {
+    is_over(flags) && now.wrapping_sub(last_seen) > TIME_WAIT
 }
 
 /// Whether the connection was reset or closed by both sides.

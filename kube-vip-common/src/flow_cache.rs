@@ -45,11 +45,15 @@ struct Entry {
 assert_size!(Seeds: 16, Bucket: 64);
 
 impl Entry {
+    /// Builds an entry. `check` depends on `value` too, so an entry that mixes the writes of two CPUs matches no
+    /// connection.
     #[inline(always)]
     const fn new(fingerprint: u64, value: u64) -> Self {
         Self { value, check: fingerprint ^ value }
     }
 
+    /// Whether the entry is for the connection with this `fingerprint`. `check` stores the XOR of fingerprint and
+    /// value, so the test also fails if two CPUs have each written one of the fields.
     #[inline(always)]
     const fn matches(self, fingerprint: u64) -> bool {
         self.check ^ self.value == fingerprint

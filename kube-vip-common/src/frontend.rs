@@ -81,11 +81,11 @@ pub struct Listed {
 /// Number of elements in `FRONTEND_IDS`.
 pub const CACHE_BUCKETS: usize = 1 << 16;
 
-/// Hashes a frontend key, given as [`FrontendKey::words`], to a 16-bit index into the lookup cache `FRONTEND_IDS`. Its
-/// elements hold the frontend id plus one.
+/// Hashes a frontend key, given as [`FrontendKey::words`], to a 16-bit index into the lookup cache `FRONTEND_IDS`.
 #[inline(always)]
 pub const fn place([high, low, port_and_protocol]: [u64; 3]) -> u32 {
-    // For IPv4 the lower half of `low` is constant, so port and protocol can be mixed into it without collisions.
+    // For IPv4 the lower half of `low` is constant, so port and protocol can be mixed into it without collisions. The
+    // rotation keeps equal halves of an IPv6 address from cancelling out.
     let folded = high.rotate_left(23) ^ low ^ port_and_protocol;
     // Fibonacci hashing: multiply by 2^64 divided by the golden ratio, and keep the top bits.
     (folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u32

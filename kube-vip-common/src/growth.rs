@@ -78,12 +78,12 @@ pub struct NewFlows {
 assert_size!(Budget: 12, NewFlows: 16);
 
 impl NewFlows {
-    /// Returns how far the count is beyond `mark`, or `None` if it has not reached `mark`. The count wraps, so the two
-    /// are compared as serial numbers (RFC 1982 §3.2).
+    /// Returns by how much the count exceeds `level`, or `None` if it has not reached it.
     #[inline(always)]
     #[must_use]
-    pub fn beyond(&self, mark: u32) -> Option<u32> {
-        Some(self.count.wrapping_sub(mark)).filter(|distance| *distance < 1 << 31)
+    pub fn beyond(&self, level: u32) -> Option<u32> {
+        // The count wraps, so a difference of 2^31 or more counts as negative (serial numbers, RFC 1982 §3.2).
+        Some(self.count.wrapping_sub(level)).filter(|distance| *distance < 1 << 31)
     }
 }
 

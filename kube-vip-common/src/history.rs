@@ -60,8 +60,10 @@ impl Past {
 pub struct History(pub [u16; DEPTH]);
 
 impl From<Past> for History {
-    /// Unpacks a slot's previous hosts. The four bytes normally hold one node index each. A large last byte marks the
-    /// wide format instead, in which they hold two indices of `WIDE_BITS` bits.
+    /// Unpacks the previous hosts of a Maglev table slot from their stored form, `Past`.
+    ///
+    /// Its four bytes normally hold one node index each. In the wide format, they form one word with two indices of
+    /// `WIDE_BITS` bits. The spare top bits of that word are all set, so its last byte is at least `MIN_WIDE_BYTE`.
     #[inline(always)]
     fn from(Past { nodes: [a, b, c, d] }: Past) -> Self {
         if u16::from(d) < MIN_WIDE_BYTE {
@@ -80,6 +82,7 @@ impl From<History> for Past {
     /// Packs a slot's previous hosts into four bytes, one for each node index. If an index is too large for that, only
     /// the two most recent hosts are kept, in `WIDE_BITS` bits each, and `WIDE_TAG` marks this format.
     fn from(History(nodes): History) -> Self {
+        // The tag makes the last byte at least `MIN_WIDE_BYTE`, so one-byte indices must stay below that value.
         if nodes.iter().all(|node| *node < MIN_WIDE_BYTE) {
             return Self { nodes: nodes.map(|node| node as u8) };
         }
@@ -91,7 +94,7 @@ impl From<History> for Past {
 }
 
 impl History {
-    /// Whether `node` is one of the previous hosts.
+    /// Whether the history contains `node`. Index 0 only pads the list, and is never a host.
     pub fn names(self, node: u16) -> bool {
         node != 0 && self.0.contains(&node)
     }
@@ -117,8 +120,9 @@ impl History {
     /// `current_host` and its previous hosts in `self`. Returns that host and the next `attempt` number. Returns
     /// `None` if no candidate remains, or the number has reached its limit, `LAST`.
     ///
-    /// All hosts try the candidates in the same cyclic order of ranks, each starting after its `own_rank`. `rank_of`
-    /// returns another host's rank, or `None` if that host is unreachable or sent the segment.
+    /// All hosts try the candidates in the same cyclic order. A host's rank is its place in that order, and each starts
+    /// after its `own_rank`. `rank_of` returns another host's rank, or `None` if that host is unreachable or sent the
+    /// segment.
     #[inline(always)]
     pub fn next(
         self,
@@ -132,10 +136,11 @@ impl History {
         }
 
         // A host that has stopped answering has the bit `SILENT_RANK` in its rank. It would not pass the segment on, so
-        // it is normally avoided. In the last attempt it is preferred: a live host would reset the connection, which
-        // may still recover. The division yields 1 or 0 without a branch, which would double the verifier's work.
-        let is_last_attempt = (u32::from(attempt) + 1) / u32::from(LAST);
-        let preferred_silent_bit = is_last_attempt * SILENT_RANK;
+        // it is normally avoided. But the last attempt prefers it: the connection may still recover, and a live host
+        // would reset it.
+        let one_if_last_attempt = (u32::from(attempt) + 1) / u32::from(LAST);
+        // This is computed without a branch, because a branch would double the verifier's work.
+        let preferred_silent_bit = one_if_last_attempt * SILENT_RANK;
 
         // Find the candidate with the lowest cost. The cost and the node index are packed into one number, to reduce
         // verifier states.
@@ -147,8 +152,8 @@ impl History {
                 && node != THIS_NODE
                 && let Some(rank) = rank_of(node)
             {
-                // The penalty is `SILENT_RANK` if the host's silent bit differs from the preferred one, and otherwise
-                // 0. It outweighs any distance.
+                // A host of the preferred kind, silent or live, has no penalty. For the other kind, the XOR leaves the
+                // bit `SILENT_RANK`, which outweighs any distance.
                 let penalty = (rank ^ preferred_silent_bit) & SILENT_RANK;
                 let cost = penalty | distance(own_rank, rank);
                 cheapest = cheapest.min(u64::from(cost) << 16 | u64::from(node));
@@ -160,20 +165,24 @@ impl History {
     }
 }
 
-/// The number of steps from one rank to another in their cyclic order. [`SILENT_RANK`] does not count.
+/// Returns the number of steps between two ranks, which are places in the cyclic order in which hosts are tried.
+///
+/// The flag bit [`SILENT_RANK`] is above all places. So the remainder both removes that flag and closes the cycle.
 #[doc(hidden)]
 #[inline(always)]
 pub const fn distance(from: u32, to: u32) -> u32 {
     to.wrapping_sub(from) % SILENT_RANK
 }
 
-/// Like [`History::next`], for a connection that a reachable host has reported as a [`stray`](crate::stray).
-/// `reporter` is that host's index into `NODES`, or 0.
+/// Chooses the peer that has reported having a connection as the next host for its segment. `reporter` is that peer's
+/// index into `NODES`, or 0 for none, and `attempt` counts how often the segment was passed on.
+///
+/// Returns the peer and the next count, or `None` if there is no such peer, or the count has reached its limit, `LAST`.
 #[doc(hidden)]
 #[inline(always)]
-pub fn to_reporter(position: u8, reporter: u16) -> Option<(u16, u8)> {
-    let is_another = reporter != 0 && reporter != THIS_NODE;
-    (is_another && position < LAST).then_some((reporter, position + 1))
+pub fn to_reporter(attempt: u8, reporter: u16) -> Option<(u16, u8)> {
+    let is_peer = reporter != 0 && reporter != THIS_NODE;
+    (is_peer && attempt < LAST).then_some((reporter, attempt + 1))
 }
 
 /// A slot of the table that is being replaced.
@@ -188,9 +197,9 @@ pub struct PreviousSlot {
 }
 
 impl PreviousSlot {
-    /// Computes the next history of a table slot: its previous hosts once `self` is replaced by `new_slot`, whose host
-    /// is `new_node`. The result is in the packed form, `Past`. Also sets the flags in `new_slot` that say whether it
-    /// has previous hosts, and whether this host may still have its connections.
+    /// Computes a slot's list of previous hosts for a new Maglev table, in the stored form `Past`. `self` is the slot
+    /// in the old table, and `new_slot` replaces it with the host `new_node`. Also sets the flags in `new_slot` that
+    /// say whether it has previous hosts, and whether this host may still have its connections.
     ///
     /// Hosts that `is_kept` rejects are removed. `is_nat_hop` selects NAT next hops, whose flows this host tracks.
     pub fn follow(
@@ -207,9 +216,9 @@ impl PreviousSlot {
 
         let history = self.history.after(self.node, new_node, is_kept);
 
-        // This host's connections can outlive its entry in the history. Peers forward their packets here, and the flag
-        // `was_here` keeps this host from forwarding them again. So the flag is set while the history contains this
-        // host, and otherwise stays set until the slot maps to this host again.
+        // This host's connections can outlive its entry in the history, and it must not forward their packets. So it
+        // remembers that it had flows in this slot (`was_here`), until the slot maps to it again. Flows to a NAT next
+        // hop count too, because this host translates them.
         let had_local_flows = self.was_here || (self.node != new_node && is_nat_hop(self.node));
         let may_have_local_flows =
             history.names(THIS_NODE) || (had_local_flows && new_node != THIS_NODE);

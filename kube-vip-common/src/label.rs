@@ -23,6 +23,7 @@ const HIGH_BIT: u32 = 1 << 31;
 pub fn of(address: &Address, port: u16) -> u32 {
     let number = u128::from_le_bytes(address.octets);
     let hash = FlowHash::new(0).mix(number as u64).mix((number >> 64) as u64).mix(port.into());
+    // The high bit keeps labels apart from 0, and from the priorities that sockets use.
     (hash.value() >> 32) as u32 | HIGH_BIT
 }
 
@@ -32,12 +33,18 @@ pub const fn to_mac(label: u32) -> [u8; 6] {
     [MAC_PREFIX[0], MAC_PREFIX[1], bytes[0], bytes[1], bytes[2], bytes[3]]
 }
 
-/// The flags of a new flow record. They show later whether its backend's id has been reused.
+/// Returns the flags for the record of a new flow that netfilter translates. `UNTRANSLATED` says that the eBPF programs
+/// leave its packets unchanged.
+///
+/// The flags also keep four bits of `label`, the hash of the backend's address and port. If the backend's id is reused
+/// later, those bits will probably not match the new backend's label.
 #[inline(always)]
 pub const fn to_flags(label: u32) -> u16 {
     UNTRANSLATED | (label as u16 & FLAG_BITS)
 }
 
+/// Whether a flow record's `flags` were made by [`to_flags`] from this backend `label`, as far as its stored bits can
+/// tell.
 #[inline(always)]
 pub const fn matches_flags(label: u32, flags: u16) -> bool {
     flags & (UNTRANSLATED | FLAG_BITS) == to_flags(label)

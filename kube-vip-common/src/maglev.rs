@@ -52,6 +52,7 @@ impl Candidate {
         let offset = hash.mix(1).slot(slots);
         let skip = hash.mix(2).slot(slots - 1) + 1;
 
+        // `credit` collects the backend's weight while a table is filled, until it pays for a slot.
         Self { address, port, weight, tag, offset, skip, credit: 0 }
     }
 

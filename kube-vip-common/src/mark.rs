@@ -53,7 +53,8 @@ pub const PROBE_PRIORITY: u32 = 0x6b70;
 /// for another program's. It matches no qdisc class. Its low bits are `TC_PRIO_CONTROL`, which `pfifo_fast` sends first.
 pub const AGENT_PRIORITY: u32 = 0x6b77;
 
-/// Encodes a position as a TTL.
+/// Returns the TTL with which a peer marks a packet that it forwards. These TTLs are a reserved range of `POSITIONS`
+/// values from `FIRST` on. `position` is the offset in that range, and counts the forwarding attempts.
 #[inline(always)]
 pub const fn ttl(position: u8) -> u8 {
     FIRST + (position & (POSITIONS - 1))
@@ -69,13 +70,14 @@ pub const fn position(ttl: u8) -> Option<u8> {
     }
 }
 
-/// Returns the position with which to mark a client's packet when it is first forwarded to a peer, given the `ttl` with
-/// which it arrived. The mark is a TTL from a reserved range. The position is the offset in that range; it normally
-/// starts at 0 and counts further forwarding attempts.
+/// Returns the initial forwarding count for a client's packet that has arrived with `ttl`.
+///
+/// A host that forwards a packet to a peer overwrites its TTL with a value from a reserved range. The count is the
+/// offset (position) in that range, and normally starts at 0.
 #[inline(always)]
 pub const fn entry(ttl: u8) -> u8 {
     match position(ttl) {
-        // Delivery must not raise a low TTL, so the mark records that it was low.
+        // The peer would deliver the packet with `DELIVERED_TTL`, which must not raise a low TTL. This count says so.
         None if ttl <= DELIVERED_TTL => LOW_TTL_POSITION,
         None => 0,
         // The TTL looks like a mark, but its sender is not trusted. Allowing no further attempt prevents loops.
@@ -83,11 +85,13 @@ pub const fn entry(ttl: u8) -> u8 {
     }
 }
 
-/// Returns the TTL with which a packet that a peer has forwarded is delivered to its backend. The peer overwrote the
-/// client's TTL with a mark, which only says whether it was low. The result never exceeds that original TTL.
+/// Returns the TTL with which a forwarded packet is delivered to its backend. It never exceeds the client's own TTL.
+///
+/// The forwarding peer has replaced that TTL with `marked_ttl`, a value from a reserved range. One offset in the range,
+/// `LOW_TTL_POSITION`, says that the client's TTL was low.
 #[inline(always)]
-pub const fn delivered(ttl: u8) -> u8 {
-    match position(ttl) {
+pub const fn delivered(marked_ttl: u8) -> u8 {
+    match position(marked_ttl) {
         Some(LOW_TTL_POSITION) => MIN_DELIVERED_TTL,
         _ => DELIVERED_TTL,
     }

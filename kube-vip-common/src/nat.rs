@@ -128,8 +128,8 @@ pub const fn next(mut state: u16, is_reply: bool, tcp_flags: TcpFlags) -> u16 {
     state
 }
 
-/// Returns the idle timeout in seconds for a NAT flow with these `state` bits. The `DONE` bits record the FINs of the
-/// client and the backend.
+/// Returns the idle timeout in seconds for a NAT flow with these `state` bits. `BOTH_DONE` masks the two bits that
+/// record a FIN from the client and from the backend.
 #[inline(always)]
 pub const fn patience(state: u16, is_tcp: bool) -> u32 {
     if !is_tcp {
@@ -155,10 +155,11 @@ pub const fn has_ended(state: u16) -> bool {
     state & RESET != 0 || state & BOTH_DONE == BOTH_DONE
 }
 
-/// Whether the idle timeout has passed.
+/// Whether a NAT flow has been silent for longer than its idle timeout, which [`patience`] gives for its `state`. Times
+/// are in seconds.
 #[inline(always)]
-pub const fn is_idle(seen: u32, now: u32, state: u16, is_tcp: bool) -> bool {
-    now.wrapping_sub(seen) > patience(state, is_tcp)
+pub const fn is_idle(last_seen: u32, now: u32, state: u16, is_tcp: bool) -> bool {
+    now.wrapping_sub(last_seen) > patience(state, is_tcp)
 }
 
 /// Whether both ends have closed, and their last segments have had time to arrive. The backend may still have the
@@ -192,6 +193,7 @@ impl PortRange {
     /// The SNAT ports of a VIP.
     pub const OF_VIP: Self = Self { first: FIRST_PORT, last: u16::MAX };
 
+    /// Whether `port` is in the range. A range whose first port is 0 is empty.
     #[inline(always)]
     pub const fn contains(self, port: u16) -> bool {
         self.first <= port && port <= self.last && self.first != 0

@@ -107,9 +107,11 @@ impl PooledTable {
         Some(table)
     }
 
+    /// Returns the entry of the Maglev table at `slot_number`. Each slot stores only a one-byte index into `entries`.
     #[inline(always)]
-    pub fn entry(&self, slot: usize) -> Option<&Entry> {
-        self.entries.get(usize::from(*self.indices.get(slot)?) % MAX_ENTRIES)
+    pub fn entry(&self, slot_number: usize) -> Option<&Entry> {
+        // Stored indices are always below `MAX_ENTRIES`, so the remainder only makes that bound explicit.
+        self.entries.get(usize::from(*self.indices.get(slot_number)?) % MAX_ENTRIES)
     }
 }
 

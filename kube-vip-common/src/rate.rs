@@ -31,7 +31,7 @@ assert_size!(Client: 24, Allowance: 8);
 /// Burst size, as the nanoseconds needed to refill an empty bucket.
 const BURST_NANOS: u64 = 1_000_000_000;
 
-/// Nanoseconds between connections at `rate` per second.
+/// Returns the nanoseconds between connections at `rate` per second. `BURST_NANOS` is one second.
 pub const fn interval(rate: u32) -> u32 {
     (BURST_NANOS / rate as u64) as u32
 }
@@ -43,9 +43,9 @@ impl Allowance {
     /// nanoseconds, and the bucket is empty if that would be more than `BURST_NANOS` ahead.
     #[inline(always)]
     pub const fn take(self, now: u64, interval: u32) -> Option<Self> {
-        let from = if self.whole > now { self.whole } else { now };
-        let whole = from + interval as u64;
-        if whole > now + BURST_NANOS { None } else { Some(Self { whole }) }
+        let start = if self.whole > now { self.whole } else { now };
+        let full_at = start + interval as u64;
+        if full_at > now + BURST_NANOS { None } else { Some(Self { whole: full_at }) }
     }
 }
 

@@ -20,9 +20,9 @@ assert_size!(Source: 20);
 /// Maximum number of ranges across all frontends.
 pub const RANGES: usize = 1 << 18;
 
-/// Stands for the frontend in the ranges to which this host has no route.
+/// Returns the reserved frontend id under which `SOURCE_RANGES` lists the networks to which this host has no route.
 ///
-/// Each IP version has its own, because an IPv6 prefix can cover the mapped addresses.
+/// Each IP version has its own id, because an IPv6 prefix can cover the IPv4-mapped addresses.
 #[doc(hidden)]
 #[inline(always)]
 pub const fn unrouted_id(is_ipv4: bool) -> u32 {
@@ -32,8 +32,9 @@ pub const fn unrouted_id(is_ipv4: bool) -> u32 {
 /// Converts the prefix length of a CIDR to that of its key in the `SOURCE_RANGES` trie. A key is a 32-bit id followed
 /// by an IPv6 address, in which IPv4 addresses are mapped.
 #[inline(always)]
-pub const fn bits(v4: bool, prefix: u32) -> u32 {
+pub const fn bits(is_ipv4: bool, prefix_length: u32) -> u32 {
     /// Length of the IPv4-mapped prefix `::ffff:0:0/96`.
     const MAPPED: u32 = 96;
-    u32::BITS + if v4 { MAPPED } else { 0 } + prefix
+    // Three terms: the id, the mapping prefix of an IPv4 address, and the CIDR's own prefix.
+    u32::BITS + if is_ipv4 { MAPPED } else { 0 } + prefix_length
 }

@@ -77,10 +77,12 @@ impl Header {
     }
 }
 
-/// Like [`Header::is_settling`], given [`Header::changed`].
+/// Whether a Maglev table changed so recently that other hosts may still use the old one. `changed_at` is the time of
+/// that change in seconds, or 0 for none.
 #[inline(always)]
-pub const fn is_settling(changed: u32, now: u32) -> bool {
-    has_changed_within(0, changed, now)
+pub const fn is_settling(changed_at: u32, now: u32) -> bool {
+    // This function always allows `CONVERGENCE_SECONDS`, and 0 adds nothing to that.
+    has_changed_within(0, changed_at, now)
 }
 
 /// Whether any host may have applied the table's last change within the last `seconds`. `changed` is the time of that
@@ -171,7 +173,8 @@ impl Slot {
         Self { packed: backend | (node as u32) << Self::BACKEND_BITS }
     }
 
-    /// Like [`Self::new`], for any index into `NODES`.
+    /// Builds a slot for a backend on any `node`, even if that index does not fit into the slot's byte for it. A large
+    /// index is stored as [`FAR`], which tells readers to look the backend up in `FAR_NODES`.
     #[doc(hidden)]
     pub const fn on_any_node(backend: u32, node: u16) -> Self {
         Self::new(backend, if node < FAR { node } else { FAR })
@@ -209,7 +212,8 @@ impl Slot {
         (self.packed >> Self::BACKEND_BITS & Self::NODE_MASK) as u16
     }
 
-    /// Marks the slot as having a history; `was_here` says that this host may still have its connections.
+    /// Marks the slot as having named other hosts before. `was_here` says that this host may still have connections
+    /// that hash to the slot.
     #[inline(always)]
     #[must_use]
     pub const fn with_history(self, was_here: bool) -> Self {
@@ -217,16 +221,18 @@ impl Slot {
         Self { packed: self.packed | bits }
     }
 
-    /// Returns this slot, which session affinity has selected for a client, with the history flags of `hashed`, the
-    /// slot that the client would otherwise get. The flags say whether other hosts, or this one, may have its
-    /// connections.
+    /// Returns this slot for use in place of `hashed`. Session affinity has pinned a client to this slot, and `hashed`
+    /// is the one that the client would otherwise get.
+    ///
+    /// If `hashed` has named other hosts before, the result says so too, so that older connections are still found.
     #[inline(always)]
     #[must_use]
     pub const fn instead_of(self, hashed: Self) -> Self {
         if !hashed.has_history() {
             return self;
         }
-        // The client may have connections on its hashed slot's host, from before the frontend had affinity.
+        // The argument says whether this host may have such connections. It may if `hashed` names it or has named it,
+        // because the client may have connected before the frontend had affinity.
         self.with_history(hashed.was_here() || hashed.node() == THIS_NODE)
     }
 
@@ -261,15 +267,19 @@ pub struct Geometry {
 }
 
 impl Geometry {
+    /// Reads the sizes of a table's sections from its header: the numbers of slots and of local backends, and whether
+    /// there are histories.
     #[inline(always)]
     pub const fn of(header: &Header) -> Self {
+        // In the header, `histories` is the line at which they start, or 0 if there are none.
         let Header { slots, locals, histories, .. } = *header;
         Self { slots, locals, histories: histories != 0 }
     }
 
+    /// Returns the table's length in cache lines, which are the elements of its eBPF array.
     pub const fn lines(self) -> u32 {
-        let histories = if self.histories { self.slots.div_ceil(SLOTS_PER_LINE) } else { 0 };
-        self.histories_start() + histories
+        let history_lines = if self.histories { self.slots.div_ceil(SLOTS_PER_LINE) } else { 0 };
+        self.histories_start() + history_lines
     }
 
     /// First line with histories, or the end of the table.
@@ -277,7 +287,8 @@ impl Geometry {
         self.locals_start() + self.locals.div_ceil(SLOTS_PER_LINE)
     }
 
-    /// First line with local backends.
+    /// Returns the index of the first cache line that lists this host's backends. One header line and the slots come
+    /// first.
     #[inline(always)]
     pub const fn locals_start(self) -> u32 {
         1 + self.slots.div_ceil(SLOTS_PER_LINE)
@@ -286,21 +297,22 @@ impl Geometry {
     /// Serialises a Maglev table into `lines`, the elements of its eBPF array. `self` has the sizes of its sections,
     /// and [`Self::lines`] gives the length that the array must have.
     ///
-    /// `locals` are the backends on this host. `histories` lists the previous hosts of each slot. It is used only if
-    /// the flag `self.histories` is set. `changed` is the time of the table's last change.
+    /// `previous_hosts` has the history of each slot, and is used only if the flag `self.histories` is set.
+    /// `changed_at` is the time of the table's last change.
     pub fn write(
         self,
         lines: &mut [Line],
-        slots: &[Slot],
-        locals: &[Slot],
-        histories: &[Past],
-        changed: u32,
+        slot_entries: &[Slot],
+        local_backends: &[Slot],
+        previous_hosts: &[Past],
+        changed_at: u32,
     ) {
+        // The header stores the numbers of slots and local backends, and the line at which the histories start.
         let header = Header {
             slots: self.slots,
             locals: self.locals,
             histories: if self.histories { self.histories_start() } else { 0 },
-            changed,
+            changed: changed_at,
             pad: [0; 12],
         };
         lines[0] = Line { header };
@@ -311,9 +323,9 @@ impl Geometry {
         let (slot_lines, rest) = lines[1..].split_at_mut(slot_line_count);
         let (local_lines, history_lines) = rest.split_at_mut(local_line_count);
 
-        write_slots(slot_lines, slots);
-        write_slots(local_lines, locals);
-        write_histories(history_lines, histories);
+        write_slots(slot_lines, slot_entries);
+        write_slots(local_lines, local_backends);
+        write_histories(history_lines, previous_hosts);
     }
 }
 

@@ -59,24 +59,28 @@ fn settings_flags() -> u32 {
     SETTINGS.get(0).map_or(0, |settings| settings.flags)
 }
 
-/// Returns the state of the user-space agent, such as [`AGENT_RUNNING`], and reacts to its absence as
-/// [`evaluate_heartbeat`] describes.
+/// Checks the user-space agent's heartbeat, and returns its state, such as [`AGENT_RUNNING`]. A missing heartbeat is
+/// recorded in `SETTINGS`, and a long absence stops all balancing.
 #[inline(always)]
 pub(crate) fn update_agent_state() -> u8 {
+    // This global function returns the state's number, not a boolean.
     abandoned() as u8
 }
 
-/// The state of the agent, as a global function that the verifier checks once.
+/// Checks the agent's heartbeat, and returns the number of its state, from [`AGENT_RUNNING`] to [`ABANDONED`]. As a
+/// global function, this is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn abandoned() -> u32 {
     evaluate_heartbeat().into()
 }
 
-/// Derives the state of the user-space agent, such as [`AGENT_RUNNING`], from the age of its last heartbeat.
+/// Derives the state of the user-space agent from the age of its last heartbeat:
 ///
-/// The programs outlive the agent. Once it has timed out, this sets the settings flag [`UNATTENDED`], which makes the
-/// programs check datagrams for signs of a successor. After `abandoned_after` seconds, it stops balancing.
+/// * [`AGENT_RUNNING`]: the heartbeat is recent.
+/// * [`AGENT_DEAD`]: it has timed out, and the agent may have left VIPs on the interfaces.
+/// * [`ADDRESSES_GONE`]: the agent has left none, so any local VIP belongs to another program.
+/// * [`ABANDONED`]: `abandoned_after` seconds have passed, and this function stops all balancing.
 #[inline(always)]
 fn evaluate_heartbeat() -> u8 {
     let age = heartbeat_age();
@@ -98,6 +102,7 @@ fn evaluate_heartbeat() -> u8 {
         return ABANDONED;
     }
 
+    // Record the timeout once. This flag lets the UDP path notice the agent's absence without reading the time.
     if settings.flags & UNATTENDED == 0 {
         settings.flags |= UNATTENDED;
     }
@@ -109,6 +114,9 @@ fn evaluate_heartbeat() -> u8 {
     AGENT_DEAD
 }
 
+/// Stops all balancing, by clearing the bitmaps of our addresses and ports. Every packet then counts as unrelated.
+///
+/// This is a global eBPF function, which the verifier checks only once. Such a function must return a number, here 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn stop_balancing() -> u32 {
@@ -116,26 +124,35 @@ extern "C" fn stop_balancing() -> u32 {
     0
 }
 
-/// Whether local sockets are still redirected to a frontend's backends. They are while the user-space agent runs.
-/// Without it, they are only if it has asked for that, and until the kernel removes the expired VIP. A frontend on one
-/// of the host's own addresses (`is_host_address`) does not expire.
+/// Whether local sockets are still redirected to a frontend's backends.
+///
+/// That is always so while the user-space agent runs. After that, redirection needs the flag `REDIRECT_WITHOUT_AGENT`,
+/// and ends when the kernel removes the expired VIP. One of the host's own addresses (`is_host_address`) never expires.
 #[inline(always)]
 pub(crate) fn redirects_sockets(is_host_address: bool) -> bool {
-    let age = heartbeat_age();
+    let agent_silent_seconds = heartbeat_age();
     let flags = settings_flags();
-    let has_expired = !is_host_address && flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY;
-    age < AGENT_TIMEOUT_SECONDS || (flags & REDIRECT_WITHOUT_AGENT != 0 && !has_expired)
+    let has_expired =
+        !is_host_address && flags & ADDRESSES_EXPIRE != 0 && agent_silent_seconds >= EXPIRY;
+    agent_silent_seconds < AGENT_TIMEOUT_SECONDS
+        || (flags & REDIRECT_WITHOUT_AGENT != 0 && !has_expired)
 }
 
-/// Whether a client's SYN or datagram must be checked by [`yield_routes`]. Datagrams are too many to read the time for.
+/// Whether a client's SYN or datagram must be checked for a sign that another program has taken over a routed VIP.
+/// [`yield_routes`] does that check.
+///
+/// The check reads the time, which is too slow for every datagram. So datagrams are checked only once the agent has
+/// exited (`VACATED`) or is known to be missing (`UNATTENDED`).
 #[inline(always)]
 pub(crate) fn must_check_routes(is_syn: bool) -> bool {
     let flags = settings_flags();
     flags & ROUTED_VIPS != 0 && (is_syn || flags & (VACATED | UNATTENDED) != 0)
 }
 
-/// Stops balancing and returns 1 if the user-space agent is gone and routers no longer have its routes; otherwise
-/// returns 0. New flows that still arrive then follow the route of a program that has replaced kube-vip.
+/// Stops balancing and returns 1 if the user-space agent is gone and routers no longer have its routes. Otherwise
+/// returns 0.
+///
+/// The caller has received a new flow. Without our routes, that can only mean that another program announces the VIP.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn yield_routes() -> u32 {
@@ -143,9 +160,9 @@ pub(crate) extern "C" fn yield_routes() -> u32 {
     let flags = settings_flags();
 
     // An agent that exits cleanly withdraws its routes and sets `VACATED`. Even then, it counts as gone only after its
-    // heartbeat has timed out. A killed agent's routes are gone after `ROUTE_EXPIRY` seconds, if it has set the flag
-    // `ROUTES_EXPIRE`.
+    // heartbeat has timed out.
     let are_withdrawn = flags & VACATED != 0 && age >= AGENT_TIMEOUT_SECONDS;
+    // A killed agent's routes may time out instead. The flag says whether they do, and `ROUTE_EXPIRY` after how long.
     if are_withdrawn || (flags & ROUTES_EXPIRE != 0 && age >= ROUTE_EXPIRY) {
         stop_balancing();
         return 1;
@@ -157,6 +174,7 @@ pub(crate) extern "C" fn yield_routes() -> u32 {
 /// state, like [`update_agent_state`].
 #[inline(always)]
 pub(crate) fn accepts_all_claims() -> bool {
+    // This global function checks the heartbeat, and returns the number of the agent's state.
     abandoned() != AGENT_RUNNING.into()
 }
 
@@ -174,10 +192,10 @@ pub(crate) fn defers_to_kernel(vip: &Vip) -> bool {
     match update_agent_state() {
         AGENT_RUNNING => false,
         AGENT_DEAD => vip.flags & CEDED != 0,
-        // The agent has left no address behind. If the kernel has this VIP without our owning it, it is another
-        // program's.
+        // The agent has left no VIP on the interfaces. So the kernel can only answer for another program's address, and
+        // may do so unless this host still owns the VIP.
         ADDRESSES_GONE => vip.flags & CEDED != 0 || !ownership::owned(vip),
-        // The agent has been gone for so long that all traffic is left to the kernel.
+        // `ABANDONED`: the agent has been gone for so long that all traffic is left to the kernel.
         _ => true,
     }
 }
@@ -193,24 +211,23 @@ pub(crate) enum ClaimSource {
     Kernel,
 }
 
-/// Whether this host may send an ARP or neighbour discovery packet that claims a VIP.
+/// Decides whether this host may send an ARP or neighbour discovery packet that claims a VIP, and records a takeover.
 ///
 /// While the user-space agent runs, only the VIP's owner may. Once the agent is gone, a claim by another process shows
 /// that a different program has taken the VIP over, so this marks the VIP as `CEDED` and stops balancing.
 #[inline(always)]
 pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSource) -> bool {
     let is_owner = ownership::owned(vip);
-    // An agent's own claim needs ownership even without a heartbeat, because it may be a frozen agent that has resumed.
-    // The exception is after a clean exit (`VACATED`): the sender is then another instance, and is treated like any
-    // process.
+    // An agent may claim only what this host owns, even if it has missed its heartbeats: it may have been frozen. But
+    // if our agent has exited (`VACATED`), the sender is another instance, and counts as an ordinary process.
     if claim_source == ClaimSource::Agent && settings_flags() & VACATED == 0 {
         return is_owner;
     }
 
     match update_agent_state() {
         AGENT_RUNNING => is_owner,
-        // In these two states the agent is gone; in the second, so are the addresses that it had assigned. Anyone may
-        // claim a VIP that is already ceded, and the kernel may claim one that this host still owns.
+        // The agent is gone. Anyone may claim a VIP that is already ceded, and the kernel may claim one that this host
+        // still owns.
         AGENT_DEAD | ADDRESSES_GONE
             if vip.flags & CEDED != 0 || (claim_source == ClaimSource::Kernel && is_owner) =>
         {

@@ -203,7 +203,7 @@ pub fn resized_xdp(mut ctx: XdpContext) -> u32 {
 #[xdp(frags)]
 pub fn kube_vip_xdp(mut ctx: XdpContext) -> u32 {
     let action = ingress::handle(&mut Packet::xdp(&mut ctx));
-    programs::next::answer(&ctx, action)
+    programs::next::return_or_chain(&ctx, action)
 }
 
 /// The production TC ingress program.
@@ -241,7 +241,7 @@ pub fn kube_vip_egress(ctx: TcContext) -> i32 {
 /// all headers are rewritten.
 #[xdp]
 pub fn generate_xdp(mut ctx: XdpContext) -> u32 {
-    let number = count::next(&LIVE, MADE) as u32;
+    let number = count::fetch_increment(&LIVE, MADE) as u32;
     restore(Packet::xdp(&mut ctx), Client::Source, Some(number));
     XDP_TX
 }
@@ -249,14 +249,14 @@ pub fn generate_xdp(mut ctx: XdpContext) -> u32 {
 /// Counts and drops frames.
 #[xdp]
 pub fn sink_xdp(_: XdpContext) -> u32 {
-    count::next(&LIVE, ARRIVED);
+    count::fetch_increment(&LIVE, ARRIVED);
     XDP_DROP
 }
 
 /// Counts frames and passes them to the kernel.
 #[xdp]
 pub fn seen_xdp(_: XdpContext) -> u32 {
-    count::next(&LIVE, ARRIVED);
+    count::fetch_increment(&LIVE, ARRIVED);
     XDP_PASS
 }
 

@@ -12,15 +12,15 @@ use kube_vip_common::filter::ADDRESSES;
 use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 
-use crate::family::{Family, Halves, V4, V6};
+use crate::family::{Family, Ipv6Address, V4, V6};
 use crate::hook::{Hook as _, Tc};
 use crate::maps::{self, FILTER};
 use crate::{ethertype, virtual_mac};
 
-/// Adds a priority-only VLAN tag to a frame at a bridge port, if it is for the bridge itself and may be for one of our
-/// addresses. `br_netfilter` skips tagged frames, so it cannot translate them before they reach the balancer.
+/// Keeps `br_netfilter` from translating our packets at a bridge port, before they reach the balancer on the bridge.
 ///
-/// The result only serves `?`; the frame passes in any case.
+/// It skips tagged frames, so this adds a priority-only VLAN tag to frames that may be for one of our addresses. The
+/// caller ignores the result; the frame passes in any case.
 #[inline(always)]
 pub fn handle(ctx: &TcContext) -> Option<()> {
     const IP_OFFSET: usize = size_of::<EthHdr>();
@@ -38,22 +38,24 @@ pub fn handle(ctx: &TcContext) -> Option<()> {
         }
         ethertype::IPV6 => {
             let destination = ctx.load::<u128>(IP_OFFSET + offset_of!(Ipv6Hdr, dst_addr)).ok()?;
-            tag_if_ours::<V6>(ctx, Halves::of(&destination.to_ne_bytes()))
+            tag_if_ours::<V6>(ctx, Ipv6Address::from_octets(&destination.to_ne_bytes()))
         }
         _ => None,
     }
 }
 
-/// Adds a priority-only VLAN tag, which hides the frame from `br_netfilter`. It does so if `destination` is in the
-/// bitmap of our addresses, and the frame is for the MAC address of the bridge or the VIP.
+/// Adds a priority-only VLAN tag if `destination` is in the bitmap of our addresses, and the frame is for the MAC
+/// address of the bridge or the VIP. The tag keeps `br_netfilter` from translating the packet before the balancer sees
+/// it.
 ///
-/// The result only serves `?`, and does not say whether a tag was added.
+/// The result does not say whether a tag was added.
 #[inline(always)]
 fn tag_if_ours<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
     if !F::filter_bit(destination).is_set(FILTER.get(ADDRESSES)?) {
         return None;
     }
 
+    // Look up the bridge that this port belongs to.
     let bridge = maps::bond_bridge_or_self(Tc(ctx.skb.skb).ifindex());
     if virtual_mac::is_destination(ctx, maps::own_mac(bridge)?)
         || virtual_mac::is_destination(ctx, maps::vip_mac(&F::address(destination), bridge)?)

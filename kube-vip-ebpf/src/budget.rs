@@ -6,28 +6,30 @@ use crate::flow_cache;
 use crate::helpers::boot_time;
 use crate::maps::{BUDGETS, LOW_BUDGETS, NEW_FLOWS};
 
-/// Counts a new flow. Returns false if it could evict another one before the agent has made room.
+/// Counts a new flow against the room left in a `group` of flow tables. Returns false if they are too full: until the
+/// agent has made room, an insert could evict another flow.
 #[inline(always)]
 pub(crate) fn reserve_entry(group: Group) -> bool {
     spend_budget(group as u32, COUNTS_NEW) != 0
 }
 
-/// Like [`reserve_entry`], for a flow that is about to enter the table of established flows.
+/// Counts a flow whose handshake is confirmed against the room left in a `group` of flow tables. Returns false if they
+/// are too full to make it established.
 #[inline(always)]
 pub(crate) fn reserve_established_entry(group: Group) -> bool {
     spend_budget(group as u32, COUNTS_CONFIRMED) != 0
 }
 
-/// Counts a flow against the budget of a `group` of flow tables: the number of flows that fit before the agent must
-/// make room. Returns 1 if the flow is admitted, and 0 if the budget is used up.
+/// Counts a flow against the budget that the agent has granted for a `group` of flow tables. Returns 1 if the flow is
+/// admitted, and 0 if the budget is used up.
 ///
-/// `flow_kind` says whether the flow is new or confirmed. A budget counts only one kind, which its field `is_limited`
-/// names, and admits the other.
+/// `flow_kind` says whether the flow is new or confirmed. A budget counts only one kind, and always admits the other.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn spend_budget(group: u32, flow_kind: u32) -> u32 {
     const ADMITTED: u32 = 1;
 
+    // Despite its name, `is_limited` holds the kind of flow that the budget counts.
     let Some(&budget) = BUDGETS.get(group).filter(|budget| budget.is_limited == flow_kind) else {
         return ADMITTED;
     };

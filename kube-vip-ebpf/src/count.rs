@@ -12,15 +12,15 @@ pub fn reason(reason: Reason) {
     reason_by_index(reason as u32);
 }
 
-/// Like [`reason`], by the reason's index.
+/// Counts one packet for the [`Reason`] with this index.
 #[inline(always)]
 pub fn reason_by_index(reason: u32) {
-    next(&STATS, reason);
+    fetch_increment(&STATS, reason);
 }
 
 /// Increments a counter and returns its previous value on this CPU.
 #[inline(always)]
-pub fn next<const N: usize>(counts: &PerCpuArray<Count, N>, index: u32) -> u64 {
+pub fn fetch_increment<const N: usize>(counts: &PerCpuArray<Count, N>, index: u32) -> u64 {
     let Some(count) = counts.get_ptr_mut(index) else {
         return 0;
     };
@@ -32,11 +32,12 @@ pub fn next<const N: usize>(counts: &PerCpuArray<Count, N>, index: u32) -> u64 {
     before
 }
 
-/// Increments the counter for `reason` on behalf of a socket system call. `reason` must not also be used for packets.
+/// Counts a socket system call for `reason`, in the counter's field `packets`.
 ///
-/// Preemption can lose an increment, because Rust has no atomic add for this target.
+/// Unlike the packet programs, this code can be preempted, and Rust has no atomic add for this target. So an increment
+/// can be lost, and `reason` must not be one that the packet programs count too.
 #[inline(always)]
-pub fn call(reason: Reason) {
+pub fn socket_call(reason: Reason) {
     if let Some(count) = STATS.get_ptr_mut(reason as u32) {
         // SAFETY: the element is valid while the program runs, and any bit pattern is a valid counter.
         unsafe {
@@ -50,7 +51,7 @@ pub fn call(reason: Reason) {
 #[inline(always)]
 pub fn frontend(ctx: impl Hook, id: u32, bytes: u64) {
     if let Some(traffic) = FRONTEND_STATS.get_ptr_mut(id) {
-        // SAFETY: as in `next`.
+        // SAFETY: the value is per-CPU, and XDP and TC run with migration and bottom halves disabled.
         add(unsafe { &mut *traffic }, ctx.segments(), bytes);
     }
 }
@@ -58,7 +59,7 @@ pub fn frontend(ctx: impl Hook, id: u32, bytes: u64) {
 /// Counts a packet sent to a backend.
 #[inline(always)]
 pub fn sent(ctx: impl Hook, id: u32, bytes: u64) {
-    if let Some(traffic) = backend(id) {
+    if let Some(traffic) = backend_counters(id) {
         add(&mut traffic.sent, ctx.segments(), bytes);
     }
 }
@@ -66,14 +67,16 @@ pub fn sent(ctx: impl Hook, id: u32, bytes: u64) {
 /// Counts replies from a backend.
 #[inline(always)]
 pub fn replied(id: u32, packets: u64, bytes: u64) {
-    if let Some(traffic) = backend(id) {
+    if let Some(traffic) = backend_counters(id) {
         add(&mut traffic.replies, packets, bytes);
     }
 }
 
+/// Returns this CPU's traffic counters of a backend.
 #[inline(always)]
-fn backend(id: u32) -> Option<&'static mut BackendTraffic> {
-    // SAFETY: as in `next`; callers do not keep the reference.
+fn backend_counters(id: u32) -> Option<&'static mut BackendTraffic> {
+    // SAFETY: the value is per-CPU, XDP and TC run with migration and bottom halves disabled, and callers do not keep
+    // the reference.
     BACKEND_STATS.get_ptr_mut(id).map(|traffic| unsafe { &mut *traffic })
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn lacks_ethernet(ctx: &TcContext) -> bool {
 #[inline(always)]
 pub(crate) fn may_lack_ethernet(ctx: &TcContext) -> bool {
     let version = if Tc(ctx.skb.skb).protocol() == ethertype::IPV6 { 6 } else { 4 };
-    Cursor::read(ctx).peek::<Word>().is_none_or(|[first, ..]| first >> 4 == version)
+    Cursor::read_only(ctx).peek::<Word>().is_none_or(|[first, ..]| first >> 4 == version)
 }
 
 /// Whether the frame is left to an uplink above this one, so that it is not balanced twice.

@@ -30,6 +30,8 @@ struct Entry {
 }
 
 impl Entry {
+    /// Whether the entry is for the connection with this `hash`. The fingerprint is the hash's low 32 bits, except for
+    /// the bit `IS_CLOSING`, which stores a flag and is masked out on both sides.
     #[inline(always)]
     fn matches(&self, hash: u64) -> bool {
         self.fingerprint & !IS_CLOSING == hash as u32 & !IS_CLOSING
@@ -47,17 +49,21 @@ pub(crate) enum Event {
     Resets,
 }
 
-/// Records a packet from `client` to `backend`.
+/// Remembers that `client` talks directly to a local `backend`, so that no flow through a VIP takes the same ports.
 #[inline(always)]
 pub(crate) fn note<F: Family>(client: F::Bytes, backend: F::Bytes, ports: Ports, event: Event) {
+    // The first argument is the hash seed, which is fixed.
     let hash = F::hash_flow(0, client, backend, ports);
+    // The result is not needed; `black_box` keeps LLVM from discarding it.
     core::hint::black_box(note_direct_flow(hash.value(), event as u32));
 }
 
-/// Whether the replies of a direct connection have this tuple.
+/// Whether a connection that goes straight to a local backend's own address, and not through a VIP, has this 5-tuple
+/// for its replies.
 #[inline(always)]
-pub(crate) fn has_reply<F: Family>(reply: &F::Tuple) -> bool {
+pub(crate) fn uses_reply_tuple<F: Family>(reply: &F::Tuple) -> bool {
     let (backend, client, ports) = F::tuple_parts(reply);
+    // Entries are stored by the hash of the client's direction, with the fixed seed 0.
     has_direct_flow(F::hash_flow(0, client, backend, ports.reversed()).value()) != 0
 }
 

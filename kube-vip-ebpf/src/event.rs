@@ -9,10 +9,11 @@ use crate::hook::Hook;
 use crate::maps::{EVENT_TIMES, EVENTS};
 use crate::{count, log};
 
-/// Reports that the host at `mac` claims the VIP `address`.
+/// Reports to the agent that the host at `mac` claims the VIP `address`. `kind` is `ARP_CONFLICT` or `ND_CONFLICT`.
 #[inline(always)]
 pub fn conflict(ctx: impl Hook, kind: u32, address: Address, mac: [u8; 6]) {
     count::reason(Reason::AddressConflict);
+    // `send` returns false if the event is rate-limited, and the log line is then skipped too.
     if send(ctx, kind, address, mac) {
         log::rare(ctx, Reason::AddressConflict, mac);
     }

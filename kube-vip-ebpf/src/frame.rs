@@ -69,28 +69,30 @@ pub fn octets(numbers: [u64; 2]) -> [u8; 16] {
 
 /// Destination and source MAC addresses as three words. Byte arrays would cause misaligned stack access, which the
 /// verifier rejects.
-pub type Addresses = [u32; 3];
+pub type MacPair = [u32; 3];
 
+/// Reads the frame's destination and source MAC addresses.
 #[inline(always)]
-pub fn addresses(ethernet: &EthHdr) -> Addresses {
+pub fn mac_pair(ethernet: &EthHdr) -> MacPair {
     // SAFETY: the header begins with twelve readable bytes; any bytes are numbers; read unaligned.
-    unsafe { core::ptr::from_ref(ethernet).cast::<Addresses>().read_unaligned() }
+    unsafe { core::ptr::from_ref(ethernet).cast::<MacPair>().read_unaligned() }
 }
 
+/// Overwrites the frame's destination and source MAC addresses.
 #[inline(always)]
-pub fn set_addresses(ethernet: &mut EthHdr, addresses: Addresses) {
-    // SAFETY: as above, and the bytes are borrowed for writing.
-    unsafe { core::ptr::from_mut(ethernet).cast::<Addresses>().write_unaligned(addresses) }
+pub fn set_mac_pair(ethernet: &mut EthHdr, addresses: MacPair) {
+    // SAFETY: the header begins with twelve bytes, which are borrowed for writing; written unaligned.
+    unsafe { core::ptr::from_mut(ethernet).cast::<MacPair>().write_unaligned(addresses) }
 }
 
 /// The MAC addresses of a next hop, which are stored in frame order.
 #[inline(always)]
-pub fn addresses_of(hop: &Hop) -> Addresses {
+pub fn hop_mac_pair(hop: &Hop) -> MacPair {
     const {
         assert!(core::mem::offset_of!(Hop, source_mac) == core::mem::offset_of!(Hop, mac) + 6);
     };
     // SAFETY: twelve readable bytes by the assertion; any bytes are numbers; read unaligned.
-    unsafe { (&raw const hop.mac).cast::<Addresses>().read_unaligned() }
+    unsafe { (&raw const hop.mac).cast::<MacPair>().read_unaligned() }
 }
 
 /// Compares two MAC addresses as a 32-bit and a 16-bit word, because LLVM would compile `==` to six byte comparisons.
@@ -104,7 +106,7 @@ pub fn is_same_mac(one: &[u8; 6], other: &[u8; 6]) -> bool {
 /// Splits the first twelve bytes of an Ethernet header, given as three native-endian words, into the 48-bit destination
 /// and source MAC addresses. The middle word holds two bytes of each.
 #[inline(always)]
-fn split_macs([first, middle, last]: Addresses) -> (u64, u64) {
+fn split_macs([first, middle, last]: MacPair) -> (u64, u64) {
     let first = u64::from(first);
     let middle = u64::from(middle);
     let last = u64::from(last);
@@ -119,7 +121,7 @@ fn split_macs([first, middle, last]: Addresses) -> (u64, u64) {
 /// Swaps the destination and source MAC addresses. They are stored as three native-endian words, the middle one of
 /// which holds two bytes of each.
 #[inline(always)]
-pub fn reversed(addresses: Addresses) -> Addresses {
+pub fn reversed(addresses: MacPair) -> MacPair {
     let (destination, source) = split_macs(addresses);
 
     // Pack the two 48-bit numbers again, with the source first.
@@ -130,12 +132,14 @@ pub fn reversed(addresses: Addresses) -> Addresses {
     }
 }
 
-/// Whether the destination in `addresses` equals the source in `own`.
+/// Whether the destination MAC address in the pair `frame` is the source MAC address in the pair `other`.
+///
+/// If `other` is a next hop, whose source is this host, this tells without a map lookup that a frame is for this host.
 #[inline(always)]
-pub fn is_for_source_mac_of(addresses: Addresses, own: Addresses) -> bool {
-    let (destination, _) = split_macs(addresses);
-    let (_, own_source) = split_macs(own);
-    destination == own_source
+pub fn is_addressed_to_sender_of(frame: MacPair, other: MacPair) -> bool {
+    let (destination, _) = split_macs(frame);
+    let (_, other_source) = split_macs(other);
+    destination == other_source
 }
 
 /// Map keys and values that consist of 64-bit words. Handling them as words keeps stack access aligned and makes
@@ -216,10 +220,10 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> Cursor<'a, false> {
-    /// A read-only cursor at the first byte.
+    /// Creates a read-only cursor at the first byte.
     #[inline(always)]
-    pub fn read(ctx: &'a TcContext) -> Self {
-        // SAFETY: a `Packet` would borrow the context exclusively.
+    pub fn read_only(ctx: &'a TcContext) -> Self {
+        // SAFETY: writing needs a `Packet`, which borrows the context exclusively. None can exist beside this borrow.
         unsafe { Self::unchecked(ctx) }
     }
 

@@ -15,8 +15,10 @@ pub(crate) const REFUSED: u32 = 1 << 3;
 pub(crate) const RETRIED: u32 = 1 << 4;
 pub(crate) const WITHHELD: u32 = 1 << 5;
 
+/// Counts steps of a handshake for a `backend`. `events` is a bit mask of [`OPENED`], [`ANSWERED`] and so on.
 #[inline(always)]
 pub(crate) fn count(backend: u32, events: u32) {
+    // The result is not needed; `black_box` keeps LLVM from discarding it.
     core::hint::black_box(count_handshake(backend, events));
 }
 
@@ -55,10 +57,13 @@ fn one_if_set(flags: u16, flag: u16) -> u32 {
     u32::from((flags & flag) / flag)
 }
 
-/// Returns the handshake events to count, as a bit mask, for a SYN that repeats a half-open flow with these flags. If
-/// the backend has answered that flow, only its next answer can tell whether the SYN opens another connection.
+/// Returns the handshake events to count, as a bit mask, for a SYN that repeats a half-open flow with these flags.
+///
+/// It always counts as `RETRIED`. While the backend has not answered, it counts as `OPENED` too, like the first SYN.
+/// Otherwise only the backend's next answer can tell whether the SYN opens another connection.
 #[inline(always)]
 pub(crate) fn events_of_repeated_syn(flow_flags: u16) -> u32 {
+    // This is 0 or 1, so that the multiplication selects its event without a branch.
     let is_unanswered = one_if_set(!flow_flags, flow::ANSWERED);
     RETRIED + is_unanswered * OPENED
 }

@@ -32,9 +32,12 @@ pub fn random() -> u32 {
 /// A shared, out-of-line `bpf_map_lookup_elem`. Returns null if the key is missing.
 ///
 /// The verifier inlines each lookup of a known map and shifts all later instructions (Linux kernel/bpf/verifier.c,
-/// `do_misc_fixups`), which takes a millisecond per call site in a program of this size. It skips call sites that
-/// serve several maps. `cargo xtask build-ebpf` therefore routes slow-path lookups through this function; the fast
-/// path stays inlined. The source must call it with two different maps, or LLVM builds the only one into it.
+/// `do_misc_fixups`), which takes a millisecond per call site in a program of this size. It skips call sites that serve
+/// several maps. `cargo xtask build-ebpf` therefore routes slow-path lookups through this function; the fast path stays
+/// inlined.
+///
+/// The Rust code must call this function with at least two different maps. With only one, LLVM would hard-code that
+/// map.
 ///
 /// # Safety
 ///
@@ -137,6 +140,8 @@ const PSEUDO_HEADER: u64 = 1 << 4;
 /// `BPF_F_MARK_MANGLED_0`: a UDP checksum that is zero stays, one that becomes zero is all ones.
 const ZERO_MEANS_NONE: u64 = 1 << 5;
 
+/// Returns the flag that tells `bpf_l4_csum_replace` to treat a zero checksum as "none", as UDP requires, or 0 for
+/// other protocols.
 #[inline(always)]
 const fn udp_flag(udp: bool) -> u64 {
     if udp { ZERO_MEANS_NONE } else { 0 }

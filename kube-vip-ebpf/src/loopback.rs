@@ -49,9 +49,10 @@ pub(crate) fn redirect_to_ingress(ctx: &TcContext) -> Action {
     Action::Drop
 }
 
-/// Whether a tagged packet comes from [`redirect_to_ingress`].
+/// Whether the agent has sent this packet to its own host, through [`redirect_to_ingress`], which marks it by
+/// `tc_index`.
 #[inline(always)]
-pub(crate) fn is_returned(ctx: &TcContext) -> bool {
+pub(crate) fn is_looped_back(ctx: &TcContext) -> bool {
     // SAFETY: the context is valid for the program's whole run.
     unsafe { (&raw const (*ctx.skb.skb).tc_index).read_volatile() == RETURNED_TC_INDEX }
 }

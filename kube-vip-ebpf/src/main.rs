@@ -15,7 +15,7 @@ use programs::packet::Packet;
 #[inline(always)]
 pub fn kube_vip_xdp(mut ctx: XdpContext) -> u32 {
     let action = programs::ingress::handle(&mut Packet::xdp(&mut ctx));
-    programs::next::answer(&ctx, action)
+    programs::next::return_or_chain(&ctx, action)
 }
 
 /// The same balancer at TC ingress.
@@ -33,16 +33,18 @@ pub fn kube_vip_port(ctx: TcContext) -> i32 {
     TC_ACT_UNSPEC
 }
 
-/// Never attached. Loading it shows whether the kernel takes several buffers, and a tail call beside a function,
-/// without the cost of verifying `kube_vip_xdp` on hosts that use TC.
+/// A probe of kernel features, which is loaded but never attached. It shows whether the kernel supports multi-buffer
+/// XDP, and tail calls in a program with subprograms. That saves verifying `kube_vip_xdp` on hosts that use TC.
 #[xdp(frags)]
 #[inline(always)]
 pub fn kube_vip_check(mut ctx: XdpContext) -> u32 {
+    // The first call only supplies a subprogram, and the second a tail call.
     programs::ingress::vlan::pop(&mut Packet::xdp(&mut ctx));
-    programs::next::answer(&ctx, programs::ingress::Action::Next)
+    programs::next::return_or_chain(&ctx, programs::ingress::Action::Next)
 }
 
-/// The fence, and the rewriting of replies, at TC egress.
+/// The TC egress program. It restores the VIP as the source of backends' replies, and drops ARP and neighbour discovery
+/// for VIPs that this host does not own.
 #[classifier]
 #[inline(always)]
 pub fn kube_vip_egress(ctx: TcContext) -> i32 {

@@ -17,7 +17,7 @@ static HAS_TAIL_CALLS: Global<u8> = Global::new(1);
 /// Converts `action` to an XDP return code. For an unrelated frame ([`Action::Next`]), it tail-calls the program of the
 /// next kube-vip instance on this interface, if there is one.
 #[inline(always)]
-pub fn answer(ctx: &XdpContext, action: Action) -> u32 {
+pub fn return_or_chain(ctx: &XdpContext, action: Action) -> u32 {
     if action != Action::Next {
         return action as u32;
     }

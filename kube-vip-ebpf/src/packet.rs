@@ -50,18 +50,18 @@ impl<H: Hook> Packet<'_, H> {
         unsafe { self.hook.pull(bytes as u32) }
     }
 
-    /// Prepares the frame to be overwritten with a reply of `bytes`, whose checksums the caller computes in full.
-    /// Fails if the packet is shorter than its IP header has `claimed`.
+    /// Prepares the frame to be overwritten with a reply of `reply_length` bytes, whose checksums the caller computes
+    /// in full. Fails if the packet is shorter than `ip_length`, the length that its IP header claims.
     #[inline(always)]
-    pub fn resize_for_reply(&mut self, claimed: u32, bytes: u64) -> Option<()> {
-        // SAFETY: as above.
-        unsafe { self.hook.resize_for_reply(frame_length(self.hook, claimed), bytes) }
+    pub fn resize_for_reply(&mut self, ip_length: u32, reply_length: u64) -> Option<()> {
+        // SAFETY: `&mut` ends every borrow of the frame.
+        unsafe { self.hook.resize_for_reply(frame_length(self.hook, ip_length), reply_length) }
     }
 
     /// Adds or removes bytes before the IP header. The caller must write the Ethernet header again.
     #[inline(always)]
     pub fn adjust_head(&mut self, room: Headroom) -> Option<()> {
-        // SAFETY: as above.
+        // SAFETY: `&mut` ends every borrow of the frame.
         unsafe { self.hook.adjust_head(room) }
     }
 }

@@ -52,8 +52,10 @@ pub(crate) fn ports<F: Family>(ip: &F::Header, transport: &Transport) -> Ports {
     }
 }
 
-/// Leaves a packet to the general path. Without the hint, LLVM takes each check to fail half the time, and keeps no
-/// register for the code behind them.
+/// Returns `None`, which leaves a packet to the general path, and tells LLVM that this is rare.
+///
+/// LLVM would otherwise assume that each check of the fast path fails half the time. It would then take the code after
+/// several checks to be cold, and keep none of its values in registers.
 #[inline(always)]
 pub(crate) fn decline<T>() -> Option<T> {
     core::hint::cold_path();

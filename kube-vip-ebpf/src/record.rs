@@ -19,10 +19,10 @@ pub fn flow<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
     maps::record(F::flows(), flow)
 }
 
-/// The VIP of a known connection, by the tuple backend → client.
+/// Looks up the record for a backend's replies on an established flow, which holds the VIP to restore.
 #[inline(always)]
-pub fn reply<F: Family>(reply: &F::Tuple) -> Option<F::FlowRecord> {
-    maps::record(F::replies(), reply)
+pub fn established_reply<F: Family>(reply_tuple: &F::Tuple) -> Option<F::FlowRecord> {
+    maps::record(F::replies(), reply_tuple)
 }
 
 /// The record of a half-open connection, by the tuple of either direction.
@@ -31,15 +31,15 @@ pub fn half_open<F: Family>(tuple: &F::Tuple) -> Option<F::FlowRecord> {
     maps::record(F::half_open_table(), tuple)
 }
 
-/// The backend of a half-open connection, by the tuple client → VIP.
+/// Looks up the record of the client's direction of a half-open connection, which names its backend. It is either in
+/// the flow cache or in the half-open table.
 #[inline(always)]
 pub fn half_open_flow<F: Family>(flow: &F::Tuple) -> Option<F::FlowRecord> {
-    flow_cache::handshake::<F>(flow).or_else(|| half_open::<F>(flow))
+    flow_cache::find_handshake::<F>(flow).or_else(|| half_open::<F>(flow))
 }
 
 /// Returns the record for the backend's replies to a half-open `flow`, whose `flow_record` names that backend. Returns
-/// `None` if there is no such record, or if it belongs to another flow: one to another VIP or port, or one that has got
-/// this client port as a substitute.
+/// `None` if there is no such record, or if it belongs to another flow.
 #[inline(always)]
 pub fn half_open_reply<F: Family>(
     flow: &F::Tuple,
@@ -50,9 +50,10 @@ pub fn half_open_reply<F: Family>(
         maps::get_inlined(F::half_open_table(), &reply_tuple::<F>(client, ports, flow_record))?;
 
     let (recorded_vip, recorded_port, _) = F::record_parts(reply_record);
+    // The record must restore this flow's VIP and port, and must leave the client's port unchanged (0).
     let belongs_to_flow = recorded_vip == vip
         && recorded_port == ports.destination
-        && reply_record.new_client_port() == 0;
+        && reply_record.translated_client_port() == 0;
     belongs_to_flow.then_some(reply_record)
 }
 
@@ -65,7 +66,7 @@ pub fn reply_tuple<F: Family>(
     flow_record: &F::FlowRecord,
 ) -> F::Tuple {
     let (backend, backend_port, _) = F::record_parts(flow_record);
-    let client_port = match flow_record.new_client_port() {
+    let client_port = match flow_record.translated_client_port() {
         0 => ports.source,
         substitute => substitute,
     };
@@ -83,7 +84,7 @@ pub fn flow_tuple<F: Family>(
 ) -> F::Tuple {
     let (vip, vip_port, _) = F::record_parts(reply_record);
     // A reply record rewrites the client port back to the original, or has 0 if that was never replaced.
-    let client_port = match reply_record.new_client_port() {
+    let client_port = match reply_record.translated_client_port() {
         0 => ports.destination,
         original => original,
     };
@@ -110,6 +111,7 @@ pub fn confirm<F: Family>(
 
     *flow_record.timestamp_mut() = now;
     let flow_record = &*flow_record;
+    // This insert is tried even if that of the reply has failed. Flags of 0 let it replace an old record.
     if F::flows().insert(flow_tuple, flow_record, 0).is_err() || !is_reply_inserted {
         return false;
     }
@@ -124,6 +126,7 @@ pub fn confirm<F: Family>(
     }
     let _ = F::half_open_table().remove(reply_tuple);
 
+    // With session affinity, the peers must learn of the flow at once.
     replicate_affinity::<F>(flow_tuple);
     true
 }
@@ -143,8 +146,8 @@ fn insert_confirmed_reply<F: Family>(
     F::replies().insert(reply_tuple, record, 0).is_ok()
 }
 
-/// If the flow's frontend has session affinity, has the agent report the flow to its peers at once, because their
-/// tables may change at any moment.
+/// Asks the agent to report a flow to its peers at once, if its frontend has session affinity. The peers' Maglev tables
+/// may change at any moment.
 #[inline(never)]
 fn replicate_affinity<F: Family>(flow: &F::Tuple) {
     let (_, vip, ports) = F::tuple_parts(flow);
@@ -159,6 +162,7 @@ fn replicate_affinity<F: Family>(flow: &F::Tuple) {
 #[inline(always)]
 pub(crate) fn replicate<F: Family>(flow: &F::Tuple) {
     if maps::replicates_flows() && !F::nat_notify(flow) {
+        // NAT flows and local flows share the ring buffer, and this counter of lost notifications.
         count::reason(Reason::NatUntold);
     }
 }
@@ -255,6 +259,7 @@ pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
     let (_, client, ports) = F::tuple_parts(reply);
     if let Some(reply_record) = maps::get(F::replies(), reply) {
         let flow = flow_tuple::<F>(client, ports, reply_record);
+        // A FIN sets these flags: the backend has closed, and the client has sent nothing since.
         track_close::<F>(&flow, flag_bits, BACKEND_DONE | UNACKNOWLEDGED);
     }
 }
@@ -262,9 +267,9 @@ pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
 /// Marks a half-open flow's reply record as answered by the backend, stores the `acknowledgement` number that is
 /// expected from the client, and counts the handshake event. A repeated answer changes nothing.
 #[inline(always)]
-pub fn answered<F: Family>(reply_record: &mut F::FlowRecord, acknowledgement: u32) {
-    // A half-open reply record keeps the acknowledgement number in its timestamp. `ANSWERED` is the record's flag, and
-    // `handshake::ANSWERED` the event to count.
+pub fn mark_answered<F: Family>(reply_record: &mut F::FlowRecord, acknowledgement: u32) {
+    // A half-open reply record keeps the acknowledgement number in place of a timestamp. `ANSWERED` is the record's
+    // flag, whereas `handshake::ANSWERED` selects a counter.
     let events = if reply_record.flags() & ANSWERED == 0 {
         handshake::ANSWERED
     } else if reply_record.timestamp() == acknowledgement {
@@ -280,8 +285,10 @@ pub fn answered<F: Family>(reply_record: &mut F::FlowRecord, acknowledgement: u3
     handshake::count(reply_record.backend_id(), events);
 }
 
-/// Refreshes a UDP flow's timestamp for a client's datagram. The flag `LASTING` records that the client was still
-/// sending after the second in which the flow was confirmed.
+/// Refreshes the timestamp of an established UDP flow for a client's datagram.
+///
+/// Timestamps count whole seconds. A flow that outlives its first second gets the flag `LASTING`, which lets the agent
+/// tell a session from a brief exchange.
 #[inline(always)]
 pub fn touch(record: &mut impl Record, now: u32) {
     if record.timestamp() != now {
@@ -290,14 +297,17 @@ pub fn touch(record: &mut impl Record, now: u32) {
     }
 }
 
-/// Sets [`DIRECT`] on the records of a reply.
+/// Notes that the client has reused a flow's port to connect directly to the backend. The flag [`DIRECT`] makes the
+/// backend's next SYN-ACK delete the old flow.
+///
+/// The record for the `reply` tuple may be established or half-open, so both tables are tried.
 #[inline(always)]
 pub fn mark_direct<F: Family>(reply: &F::Tuple) {
     maps::change(F::replies(), reply, |record| *record.flags_mut() |= DIRECT);
     maps::change(F::half_open_table(), reply, |record| *record.flags_mut() |= DIRECT);
 }
 
-/// Whether [`DIRECT`] is set.
+/// Whether the record has the flag [`DIRECT`]: its client has connected to the backend's own address, and not to a VIP.
 #[inline(always)]
 pub fn is_direct<F: Family>(mut record: F::FlowRecord) -> bool {
     *record.flags_mut() & DIRECT != 0

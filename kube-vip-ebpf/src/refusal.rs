@@ -27,11 +27,12 @@ pub struct Withheld {
     fingerprints: [u32; FINGERPRINTS],
 }
 
-/// Returns whether the caller must drop the reset. `frontend` holds the words of its key.
+/// Decides whether to drop the RST with which `backend` refuses a connection, so that the client repeats its SYN and
+/// may reach another backend. `acknowledgement` is the RST's ACK number.
 #[inline(always)]
-pub(crate) fn withhold(frontend: [u64; 3], backend: u32, acknowledgement: u32) -> bool {
-    let [high, low, rest] = frontend;
-    withhold_refusal(high, low, rest, backend, acknowledgement) != 0
+pub(crate) fn withhold(frontend_key: [u64; 3], backend: u32, acknowledgement: u32) -> bool {
+    let [key_high, key_low, key_port] = frontend_key;
+    withhold_refusal(key_high, key_low, key_port, backend, acknowledgement) != 0
 }
 
 /// Decides whether to drop the RST with which `backend` refuses a connection, and returns 1 if so. The client then
@@ -48,7 +49,10 @@ extern "C" fn withhold_refusal(
     backend: u32,
     acknowledgement: u32,
 ) -> u32 {
-    if backend == NO_BACKEND || !can_retry([key_high, key_low, key_port]) || !has_agent() {
+    if backend == NO_BACKEND
+        || !can_retry([key_high, key_low, key_port])
+        || !can_agent_exclude_backends()
+    {
         return 0;
     }
 
@@ -70,22 +74,25 @@ extern "C" fn withhold_refusal(
     1
 }
 
-/// Whether a repeated SYN to the frontend with this `key` could reach another backend: the frontend has one, and the
-/// agent has not failed to exclude a refusing one.
+/// Whether a repeated SYN to the frontend with this `key` could reach another backend.
+///
+/// The frontend needs a spare backend. It must also be absent from `NO_RETRY`, which lists the frontends at which the
+/// agent has failed to exclude a refusing backend.
 #[inline(always)]
 fn can_retry(key: [u64; 3]) -> bool {
     maps::frontend(key).is_some_and(|frontend| frontend.flags & HAS_SPARE_BACKEND != 0)
         && NO_RETRY.get_ptr(FrontendKey::from_words(key)).is_none()
 }
 
-/// Whether an agent is running that excludes refusing backends: it has that feature on, has not exited, and has set the
-/// clock recently.
+/// Whether a running agent would exclude a backend that refuses connections.
 #[inline(always)]
-fn has_agent() -> bool {
+fn can_agent_exclude_backends() -> bool {
     const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
     let flags = SETTINGS.get(0).map_or(0, |settings| settings.flags);
     let now = (boot_time() / NANOS_PER_SECOND) as u32;
+    // The feature must be on, and the agent must not have exited (`VACATED`). It sets the clock once a second, so a
+    // recent clock shows that it is alive.
     flags & (EXCLUDES_BACKENDS | VACATED) == EXCLUDES_BACKENDS
         && now.saturating_sub(maps::clock()) <= MAX_CLOCK_AGE
 }

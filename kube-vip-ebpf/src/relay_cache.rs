@@ -29,12 +29,12 @@ pub(crate) extern "C" fn record_relayed(skb: *mut __sk_buff) -> u32 {
 /// Stores the frame's MAC addresses under its flow's key, in this CPU's cache of relayed flows.
 #[inline(always)]
 fn record<F: Family>(ctx: &TcContext) -> Option<()> {
-    let headers = Cursor::read(ctx).take::<Headers<F>>()?;
+    let headers = Cursor::read_only(ctx).take::<Headers<F>>()?;
     let key = cache_key::<F>(Tc(ctx.skb.skb), headers);
     let entry = RELAYED.get_ptr_mut(cache_index(key))?;
     let HeaderPair(ethernet, _) = headers;
     // SAFETY: the value is per-CPU, and both programs run with bottom halves disabled.
-    unsafe { *entry = Relayed { key, link: frame::addresses(ethernet), pad: 0 } };
+    unsafe { *entry = Relayed { key, link: frame::mac_pair(ethernet), pad: 0 } };
     Some(())
 }
 
@@ -51,17 +51,17 @@ pub(crate) fn relay<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Opti
     let entry = unsafe { &*RELAYED.get_ptr(cache_index(key))? };
     let HeaderPair(ethernet, HeaderPair(ip, transport)) = headers;
 
-    // The IP stack handles a cache miss, a frame for another MAC address, an expired TTL and a SYN. `entry.link` holds
-    // the MAC addresses to send with: the next hop's, and this host's as the source.
+    // `entry.link` is the pair of MAC addresses to send with, whose sender is this host. The four tests leave to the IP
+    // stack: a cache miss, a frame for another host, an expired TTL, and a SYN.
     if entry.key != key
-        || !frame::is_for_source_mac_of(frame::addresses(ethernet), entry.link)
+        || !frame::is_addressed_to_sender_of(frame::mac_pair(ethernet), entry.link)
         || F::ttl(ip) <= 1
         || (transport[FLAGS] & SYN != 0 && !plain::is_udp::<F>(ip))
     {
         return None;
     }
 
-    frame::set_addresses(ethernet, entry.link);
+    frame::set_mac_pair(ethernet, entry.link);
     F::set_ttl(ctx, ip, F::ttl(ip) - 1);
     Some(())
 }

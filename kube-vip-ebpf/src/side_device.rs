@@ -15,7 +15,8 @@ use crate::family::{Family, Ports, V4, V6, protocol};
 use crate::hook::{Hook as _, Tc};
 use crate::maps::{self, FILTER, SETTINGS};
 
-/// Whether this host has any side device. This test saves the other hosts a map lookup.
+/// Whether the balancer also runs on devices other than uplinks, such as a second card or a container bridge. If it
+/// does not, packets need no lookup of their device.
 #[inline(always)]
 pub(crate) fn exists() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & HAS_SIDE_DEVICES != 0)
@@ -50,14 +51,15 @@ pub(crate) fn admit(ctx: &TcContext) -> bool {
 fn is_ours<F: Family>(ctx: &TcContext, ip_offset: usize) -> bool {
     let Ok(ip) = ctx.load::<F::Header>(ip_offset) else { return false };
     let destination = F::destination(&ip);
+    // This map has all addresses that the programs handle, not only VIPs.
     let Some(address_entry) = maps::vip(&F::address(destination)) else { return false };
 
     // A `VIRTUAL` address moves between hosts, and is `HELD` while it is assigned to this one.
     if address_entry.flags & VIRTUAL != 0 {
         return address_entry.flags & HELD != 0;
     }
-    // Any other address must be one on which local backends listen (`SERVED`), and not one that is restricted to
-    // its frontends (`GUARDED`).
+    // Any other address needs the flag `SERVED`, which says that local backends listen on it. It must not have the flag
+    // `GUARDED`, which closes all but its balanced ports.
     if address_entry.flags & (SERVED | GUARDED) != SERVED {
         return false;
     }

@@ -68,9 +68,9 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     let tc = Tc(skb);
 
     if tc.has_tag_or_other_mac() {
-        // A test packet that the agent has sent to this host counts as balanced already. Such packets always have a
-        // tag, so that others need no check.
-        if loopback::is_returned(&ctx) {
+        // The agent sends test packets to this host, which must not be balanced. They always have a VLAN tag, so
+        // untagged packets are spared this check.
+        if loopback::is_looped_back(&ctx) {
             return SKIP;
         }
 
@@ -122,8 +122,8 @@ fn finish(ctx: &mut TcContext, action: Action) -> i32 {
         Action::Next if tc.has_added_ethernet() => return TC_ACT_OK,
         Action::Next => return TC_ACT_UNSPEC,
         Action::Pass if tc.has_added_ethernet() => {
-            // Mark the packet as balanced. On a WireGuard device, nftables must tell it from one that the hub has
-            // addressed directly to a backend.
+            // Mark the packet as handled by the balancer. On a WireGuard device, nftables must tell it from a packet
+            // that the remote end has addressed directly to a backend.
             tc.mark_as_own();
             TC_ACT_OK
         }
@@ -143,7 +143,7 @@ fn finish(ctx: &mut TcContext, action: Action) -> i32 {
 /// Whether this is TCP or UDP with all headers in the linear part. Pulling more would copy payload.
 #[inline(always)]
 fn has_linear_headers(ctx: &TcContext) -> bool {
-    let mut cursor = Cursor::read(ctx);
+    let mut cursor = Cursor::read_only(ctx);
     match cursor.take::<EthHdr>().map_or(0, |ethernet| ethernet.ether_type) {
         ethertype::IPV4 => check_transport_header::<V4>(cursor).is_some(),
         ethertype::IPV6 => check_transport_header::<V6>(cursor).is_some(),

@@ -10,7 +10,7 @@ use kube_vip_common::vip::VIRTUAL_MAC;
 use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 
-use crate::family::{Family as _, Halves, V4, V6};
+use crate::family::{Family as _, Ipv6Address, V4, V6};
 use crate::hook::{Hook as _, Tc};
 use crate::{ethertype, maps, ownership};
 
@@ -20,8 +20,8 @@ const MAC_MASK: u64 = mac_bits([0xff; 6]);
 /// Handles a frame for a VIP that has its own MAC address, as one leased by DHCP does. If this host owns the VIP, the
 /// frame is readdressed to the uplink's MAC address, so that later stages see an ordinary VIP.
 ///
-/// Returns whether it has done so, or `None` if the frame is not for such a VIP. If this host does not own the VIP, the
-/// frame must stay untouched: it may be for the macvlan of a program that has taken over.
+/// Returns whether that has succeeded, or `None` if the frame is not for such a VIP or cannot be accessed. If this host
+/// does not own the VIP, the frame must stay untouched: it may be for the macvlan of a program that has taken over.
 #[inline(always)]
 pub(crate) fn readdress(ctx: &mut TcContext) -> Option<bool> {
     const IP_OFFSET: usize = size_of::<EthHdr>();
@@ -34,7 +34,7 @@ pub(crate) fn readdress(ctx: &mut TcContext) -> Option<bool> {
         }
         ethertype::IPV6 => {
             let destination = ctx.load::<u128>(IP_OFFSET + offset_of!(Ipv6Hdr, dst_addr)).ok()?;
-            V6::address(Halves::of(&destination.to_ne_bytes()))
+            V6::address(Ipv6Address::from_octets(&destination.to_ne_bytes()))
         }
         _ => return None,
     };
@@ -51,6 +51,7 @@ pub(crate) fn readdress(ctx: &mut TcContext) -> Option<bool> {
     let other_bytes = ctx.load::<u64>(0).ok()? & !MAC_MASK;
     let first_word = other_bytes | mac_bits(maps::own_mac(tc.ifindex())?);
     ctx.store(0, &first_word, 0).ok()?;
+    // The kernel has already classified the frame as another host's, so its packet type must change too.
     Some(tc.set_for_host())
 }
 

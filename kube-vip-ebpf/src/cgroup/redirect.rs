@@ -32,17 +32,17 @@ struct Selected {
 /// Selects a new backend for every `connect`, including on UDP sockets.
 #[inline(always)]
 pub(super) fn connect<N: AddressFamily>(call: &Call) -> Verdict {
-    const KEEPS_BACKEND: bool = false;
+    const NEW_BACKEND: bool = false;
 
-    redirect::<N>(call, KEEPS_BACKEND)
+    redirect::<N>(call, NEW_BACKEND)
 }
 
 /// Redirects a datagram. A socket keeps its backend for a frontend while that backend is in service.
 #[inline(always)]
 pub(super) fn send<N: AddressFamily>(call: &Call) -> Verdict {
-    const KEEPS_BACKEND: bool = true;
+    const SAME_BACKEND: bool = true;
 
-    redirect::<N>(call, KEEPS_BACKEND)
+    redirect::<N>(call, SAME_BACKEND)
 }
 
 /// Load-balances a local `connect` or `sendmsg` call: if its destination is a frontend (a VIP and port) that this
@@ -71,8 +71,8 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     let Some(frontend) = maps::frontend([high, low, ports.frontend_word()]) else {
         return Verdict::Proceed;
     };
-    // Calls to a retired frontend are not redirected, and neither are the agent's health checks of a host address. The
-    // agent's absence may end redirection too.
+    // Redirection is skipped for a frontend that is being removed, for the agent's health checks, and normally once the
+    // agent is gone.
     if is_exempt(call, frontend.flags) {
         return Verdict::Proceed;
     }
@@ -82,11 +82,12 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
 
     let cookie = call.cookie();
     let earlier = if keeps_backend { earlier_backend(cookie, vip, protocol) } else { None };
-    // A service proxy such as kube-proxy may handle the socket instead. That applies only if it has no backend yet,
-    // because a connected socket accepts no replies from another one.
+    // A service proxy such as kube-proxy may handle the socket instead. A socket that already has a backend keeps it,
+    // because a connected socket accepts no replies from any other.
     if earlier.is_none() && is_left_to_proxy(frontend, client, protocol) {
         return Verdict::Proceed;
     }
+    // The source ranges are checked only when the socket gets a new backend.
     if frontend.flags & RESTRICTED != 0
         && earlier.is_none()
         && !client.is_in_source_ranges(frontend.id, vip)
@@ -104,11 +105,11 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
         budget::reserve_entry(Group::Clients);
     }
     if !record_redirect(cookie, vip, backend, protocol, earlier.is_some()) {
-        count::call(Reason::ClientUnrecorded);
+        count::socket_call(Reason::ClientUnrecorded);
     }
 
     N::set_address(call, backend.address);
-    count::call(Reason::ClientBalanced);
+    count::socket_call(Reason::ClientBalanced);
     Verdict::Proceed
 }
 
@@ -124,7 +125,7 @@ fn may_be_frontend(destination: &SocketAddress) -> bool {
     FILTER.get(TRANSPORT).is_some_and(|filter| bit.is_set(filter))
 }
 
-/// Whether a socket call keeps its destination although that is a frontend, a balanced address and port.
+/// Whether a socket call to a balanced address and port (a frontend) is left unchanged all the same.
 #[inline(always)]
 fn is_exempt(call: &Call, frontend_flags: u32) -> bool {
     // A retired frontend only remains for its open connections.
@@ -132,13 +133,14 @@ fn is_exempt(call: &Call, frontend_flags: u32) -> bool {
         return true;
     }
 
-    // The agent marks its health checks with this priority. They must reach the exact backend that they address.
+    // The agent marks its health checks with this priority. A backend on this host may have the same address and port
+    // as a frontend, and the check must reach that very backend.
     let is_host_address = frontend_flags & HOST_ADDRESS != 0;
     if is_host_address && call.priority() == PROBE_PRIORITY {
         return true;
     }
 
-    // Redirecting may have ended because the user-space agent is gone.
+    // Redirecting may have ended because the user-space agent is gone. A VIP may then expire, unlike a host address.
     !abandoned::redirects_sockets(is_host_address)
 }
 
@@ -150,17 +152,20 @@ fn handle_no_backend(frontend_flags: u32) -> Verdict {
         return Verdict::Proceed;
     }
 
-    count::call(Reason::ClientRefused);
+    count::socket_call(Reason::ClientRefused);
     helpers::connection_refused();
     Verdict::Refuse
 }
 
-/// Whether the service proxy, if there is one, handles this socket: any UDP socket, and a Pod's if the frontend says
-/// so. A container may have a sidecar that reads the destination, or no route to the Pods.
+/// Whether the service proxy, if there is one, handles this socket. It gets all UDP sockets, and those of Pods if the
+/// frontend says so.
 #[inline(always)]
 fn is_left_to_proxy(frontend: Frontend, client: Client, protocol: u8) -> bool {
-    let is_pod = matches!(client, Client::Pod(_)) && frontend.flags & PROXY_SERVES_PODS != 0;
-    (is_pod || protocol == protocol::UDP) && maps::has_service_proxy()
+    // A Pod may need the proxy, because it has a sidecar that reads the destination, or no route to the backends.
+    let is_proxied_pod =
+        matches!(client, Client::Pod(_)) && frontend.flags & PROXY_SERVES_PODS != 0;
+    // A redirected, connected UDP socket would stick to a deleted Pod, whereas the proxy moves its flow.
+    (is_proxied_pod || protocol == protocol::UDP) && maps::has_service_proxy()
 }
 
 /// Handles a socket that the frontend's allowed source ranges do not cover. A host process is refused. A Pod's address
@@ -170,7 +175,7 @@ fn handle_excluded(client: Client) -> Verdict {
     match client {
         Client::Pod(_) => Verdict::Proceed,
         Client::Host => {
-            count::call(Reason::ClientExcluded);
+            count::socket_call(Reason::ClientExcluded);
             helpers::connection_refused();
             Verdict::Refuse
         }

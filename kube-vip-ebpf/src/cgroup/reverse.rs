@@ -8,9 +8,10 @@ use crate::frame::Key as _;
 use crate::maps::{self, CLIENTS_REF};
 
 /// Replaces the backend address in the result of `recvmsg` or `getpeername` with the VIP that the application has used.
-/// Only redirected sockets have an entry, so no namespace check is needed.
+/// Sockets that were never redirected have no record, and stay unchanged.
 #[inline(always)]
 pub(super) fn restore_vip<N: AddressFamily>(call: &Call) -> Verdict {
+    // The map of redirected sockets has entries for both directions. `TO_VIP` selects the one from backend to VIP.
     let key = client_key(call.cookie(), N::address(call), call.protocol() as u8, TO_VIP);
     if let Some(record) = maps::get_copy(&CLIENTS_REF, &key) {
         N::set_address(call, SocketAddress::new(&record.address, record.port));

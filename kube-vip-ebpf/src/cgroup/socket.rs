@@ -89,7 +89,7 @@ impl Call {
     /// Minimum kernel: 5.7, in all programs for socket addresses.
     #[inline(always)]
     pub(super) fn namespace(&self) -> u64 {
-        // SAFETY: as above.
+        // SAFETY: the context is the program's own.
         unsafe { raw::bpf_get_netns_cookie(self.0.cast()) }
     }
 

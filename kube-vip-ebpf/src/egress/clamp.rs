@@ -24,6 +24,7 @@ const MAX_OPTIONS: u32 = 8;
 /// The MSS limit for this IP version, or 0 if there is none.
 #[inline(always)]
 fn mss_limit<F: Family>(settings: &Settings) -> u16 {
+    // Only IPv4 uses this protocol number for ICMP.
     if F::ICMP == protocol::ICMP { settings.mss4 } else { settings.mss6 }
 }
 
@@ -33,9 +34,10 @@ pub(super) fn is_enabled<F: Family>() -> bool {
     SETTINGS.get(0).is_some_and(|settings| mss_limit::<F>(settings) != 0)
 }
 
-/// Clamps a SYN-ACK that has no VLAN tags or extension headers.
+/// Lowers the MSS option of a SYN-ACK that has no VLAN tags or extension headers. Returns 1 if it has changed the
+/// option, and otherwise 0.
 #[inline(always)]
-fn stage<F: Family>(ctx: TcContext) -> i64 {
+fn try_clamp<F: Family>(ctx: TcContext) -> i64 {
     // Failure is harmless: oversized segments get an ICMP error with the MTU.
     clamp::<F>(&ctx).unwrap_or(0)
 }
@@ -46,7 +48,7 @@ fn stage<F: Family>(ctx: TcContext) -> i64 {
 fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
     let max_mss = mss_limit::<F>(SETTINGS.get(0)?);
 
-    let mut cursor = Cursor::read(ctx);
+    let mut cursor = Cursor::read_only(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     if F::protocol_after_options(ip, &mut cursor) != Some(protocol::TCP) {
@@ -111,16 +113,16 @@ fn replace_mss(
     Some(1)
 }
 
-/// Limits the MSS of an IPv4 SYN-ACK.
+/// Lowers the MSS of an IPv4 SYN-ACK to the configured limit. Returns 1 if it has changed the option, and otherwise 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn clamp4(ctx: *mut __sk_buff) -> i64 {
-    stage::<V4>(TcContext::new(ctx))
+    try_clamp::<V4>(TcContext::new(ctx))
 }
 
-/// Limits the MSS of an IPv6 SYN-ACK.
+/// Lowers the MSS of an IPv6 SYN-ACK to the configured limit. Returns 1 if it has changed the option, and otherwise 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn clamp6(ctx: *mut __sk_buff) -> i64 {
-    stage::<V6>(TcContext::new(ctx))
+    try_clamp::<V6>(TcContext::new(ctx))
 }

@@ -51,7 +51,7 @@ fn handle<F: Family>(ctx: TcContext, ip_offset: usize) -> Action {
 /// If the error says that the backend is unreachable, this also counts a refusal.
 #[inline(always)]
 fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
-    let mut cursor = Cursor::read(ctx);
+    let mut cursor = Cursor::read_only(ctx);
     // The mask proves to the verifier that the offset is small.
     cursor.skip(ip_offset & 0xff);
     let ip = cursor.take::<F::Header>()?;
@@ -75,7 +75,8 @@ fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
 
     let quoted_transport_offset = cursor.offset(ctx);
     // These bytes are the source port, the destination port and, for UDP, the length and the checksum.
-    let [[s0, s1, d0, d1], [_, _, c0, c1]] = *cursor.take::<[Word; 2]>()?;
+    let [[source0, source1, destination0, destination1], [_, _, checksum0, checksum1]] =
+        *cursor.take::<[Word; 2]>()?;
     // The quote must end within the length in the IP header, because the checksum covers no bytes beyond that.
     if (cursor.offset(ctx) - ip_offset) as u64 > F::total_length(ip).into() {
         return None;
@@ -85,30 +86,31 @@ fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
     let client = F::source(quoted_ip);
     let backend = F::destination(quoted_ip);
     let reply_ports = Ports {
-        source: u16::from_be_bytes([d0, d1]),
-        destination: u16::from_be_bytes([s0, s1]),
+        source: u16::from_be_bytes([destination0, destination1]),
+        destination: u16::from_be_bytes([source0, source1]),
         protocol,
     };
     if !may_be_backend::<F>(backend, reply_ports.source) {
         return None;
     }
 
-    // The record for the backend's replies holds the VIP and port that the client has used.
+    // The record for the backend's replies holds the VIP and port that the client has used. Until the handshake
+    // completes, it is in the half-open table.
     let reply_tuple = F::tuple(backend, client, reply_ports);
-    let reply_record =
-        record::reply::<F>(&reply_tuple).or_else(|| record::half_open::<F>(&reply_tuple))?;
+    let reply_record = record::established_reply::<F>(&reply_tuple)
+        .or_else(|| record::half_open::<F>(&reply_tuple))?;
     let (vip, vip_port, backend_id) = F::record_parts(&reply_record);
     if handshake::is_unreachable::<F>([icmp_type, icmp_code]) {
         handshake::count(backend_id, handshake::REFUSED);
     }
 
     // If the client's port was replaced to avoid a collision, the record has the original.
-    let client_port = match reply_record.new_client_port() {
+    let client_port = match reply_record.translated_client_port() {
         0 => reply_ports.destination,
         original => original,
     };
     let quoted_udp_checksum =
-        if protocol == protocol::UDP { u16::from_ne_bytes([c0, c1]) } else { 0 };
+        if protocol == protocol::UDP { u16::from_ne_bytes([checksum0, checksum1]) } else { 0 };
 
     Some(Change {
         ip_offset,
@@ -123,14 +125,16 @@ fn parse<F: Family>(ctx: &TcContext, ip_offset: usize) -> Option<Change<F>> {
     })
 }
 
-/// Restores the VIP and the client's ports in the quoted packet, and makes the VIP the error's source. The ICMP
-/// checksum covers the quoted packet, so it follows each change.
+/// Rewrites an outgoing ICMP error about a packet to a local backend, so that the client recognises it. The quoted
+/// packet gets back the VIP and the original ports, and the VIP becomes the error's source.
+///
+/// The ICMP checksum covers the quoted packet, so each change also updates that checksum.
 #[inline(always)]
 fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
     /// The size of the changed field, as a flag of `bpf_l4_csum_replace`.
     const TWO_BYTES: u64 = 2;
     /// ICMP checksums do not get UDP's special treatment of zero.
-    const IS_UDP: bool = false;
+    const NOT_UDP: bool = false;
 
     let Change {
         ip_offset,
@@ -148,11 +152,11 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
 
     // The quoted source port is a substitute if the client's own port collided with another flow.
     if substitute_port != client_port {
-        helpers::replace_port(ctx, icmp_checksum_offset, substitute_port, client_port, IS_UDP)?;
+        helpers::replace_port(ctx, icmp_checksum_offset, substitute_port, client_port, NOT_UDP)?;
         ctx.store(quoted_transport_offset, &client_port.to_be_bytes(), 0)?;
     }
     if backend_port != vip_port {
-        helpers::replace_port(ctx, icmp_checksum_offset, backend_port, vip_port, IS_UDP)?;
+        helpers::replace_port(ctx, icmp_checksum_offset, backend_port, vip_port, NOT_UDP)?;
         ctx.store(quoted_transport_offset + QUOTED_DESTINATION_PORT, &vip_port.to_be_bytes(), 0)?;
     }
 
@@ -177,11 +181,10 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
         )?;
     }
 
-    // The VIP replaces the quoted destination, and then the source of the error itself. `replace_in_error` updates the
-    // ICMP checksum for each.
-    F::replace_in_error(ctx, icmp_checksum_offset, backend, vip)?;
+    // The VIP replaces the quoted destination, and then the source of the error itself.
+    F::update_icmp_checksum(ctx, icmp_checksum_offset, backend, vip)?;
     F::replace_destination(ctx, quoted_ip_offset, backend, vip)?;
-    F::replace_in_error(ctx, icmp_checksum_offset, error_source, vip)?;
+    F::update_icmp_checksum(ctx, icmp_checksum_offset, error_source, vip)?;
     F::replace_source(ctx, ip_offset, error_source, vip)
 }
 

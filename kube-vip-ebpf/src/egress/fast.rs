@@ -21,22 +21,25 @@ use crate::{count, ethertype, helpers, relay_cache};
 #[inline(always)]
 pub(super) fn handle(ctx: &TcContext) -> Option<Action> {
     // The IPv4 layout is the shorter one, so it also serves to read the EtherType.
-    let headers = Cursor::read(ctx).take::<Headers<V4>>()?;
+    let headers = Cursor::read_only(ctx).take::<Headers<V4>>()?;
     let HeaderPair(ethernet, _) = headers;
     match ethernet.ether_type {
         ethertype::IPV4 => handle_reply::<V4>(ctx, headers),
-        ethertype::IPV6 if family::has_v6() => handle_reply::<V6>(ctx, Cursor::read(ctx).take()?),
+        ethertype::IPV6 if family::has_v6() => {
+            handle_reply::<V6>(ctx, Cursor::read_only(ctx).take()?)
+        }
         _ => decline(),
     }
 }
 
 /// Restores the VIP as the source of a local backend's reply on an established flow, and passes unrelated packets.
-/// Returns `None` to leave the packet to the general path; `decline` returns that with a hint that it is rare.
+/// Returns `None` (`decline`) to leave the packet to the general path.
 #[inline(always)]
 fn handle_reply<F: Family>(
     ctx: &TcContext,
     HeaderPair(_, HeaderPair(ip, transport)): &Headers<F>,
 ) -> Option<Action> {
+    // Only TCP and UDP without IP options, extension headers or fragmentation qualify.
     if !plain::is_plain::<F>(ip) {
         return decline();
     }
@@ -44,14 +47,15 @@ fn handle_reply<F: Family>(
     let filter = FILTER.get(BACKENDS)?;
     // A bitmap of local backends' addresses and ports rules out most packets.
     if !F::filter_bit(F::source(ip)).with_port(ports::<F>(ip, transport).source).is_set(filter) {
-        // If nftables has relayed this packet to another node, cache its next hop for the ingress fast path.
+        // This is no backend's reply. But nftables may be relaying it to another node; its next hop is then cached, so
+        // that the ingress fast path can relay the rest of its flow.
         if Tc(ctx.skb.skb).is_relayed() {
             relay_cache::record_relayed(ctx.skb.skb);
         }
         return Some(Action::Next);
     }
 
-    // Segments that open or close a connection change its state.
+    // Segments that open or close a connection change its state. In a UDP packet, the byte at `FLAGS` is payload.
     if transport[FLAGS] & (SYN | FIN | RST) != 0 && !is_udp::<F>(ip) {
         return decline();
     }
@@ -59,13 +63,13 @@ fn handle_reply<F: Family>(
     let reply_tuple = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
     // The record holds the VIP and port that the client has used.
     let Some(reply_record) = maps::get_inlined(F::replies(), &reply_tuple) else {
-        // The reply of a half-open flow needs the general path (`None`). Any other packet belongs to no balanced flow,
-        // and passes.
+        // If the half-open table has no record either, the packet belongs to no balanced flow, and passes (`Next`).
+        // Otherwise the general path handles it (`None`).
         return maps::get(F::half_open_table(), &reply_tuple).is_none().then_some(Action::Next);
     };
 
     // Only the general path restores a client port that was substituted, and refreshes a UDP timestamp once a second.
-    if reply_record.new_client_port() != 0
+    if reply_record.translated_client_port() != 0
         || (is_udp::<F>(ip) && reply_record.timestamp() != maps::clock())
     {
         return decline();
@@ -126,13 +130,13 @@ fn rewrite<F: Family>(
     let checksum_offset = if is_udp { UDP_CHECKSUM } else { TCP_CHECKSUM };
     let old_checksum =
         if is_udp { half_words[UDP_CHECKSUM / 2] } else { half_words[TCP_CHECKSUM / 2] };
-    // The checksum may be partial (offloaded), and must then not change with the port. Only the helper knows which it
-    // is. So half of the port's delta is stored now. The helper applies the address delta, and either doubles or
-    // cancels that half.
+    // A partial (offloaded) checksum must change only with the address, but a complete one with the port too. Only the
+    // kernel's helper knows which kind this is. `split` gives a value to store and a delta for that helper, which
+    // together are right for both kinds.
     let (new_checksum, pseudo_header_delta) = change.split(old_checksum);
 
     // The first word holds both ports.
-    words[0] = Ports { source: vip_port, ..old_ports }.wire();
+    words[0] = Ports { source: vip_port, ..old_ports }.in_network_order();
     // The checksum shares its word with TCP's next field, or with UDP's previous one. In UDP, a checksum of 0 means
     // none and must stay.
     if !is_udp {

@@ -12,7 +12,7 @@ use network_types::ip::Ipv6Hdr;
 
 use super::Action;
 use crate::abandoned::{self, ClaimSource};
-use crate::family::{Family, Halves, V4, V6, protocol};
+use crate::family::{Family, Ipv6Address, V4, V6, protocol};
 use crate::frame::{Cursor, HeaderPair};
 use crate::{count, maps};
 
@@ -32,15 +32,15 @@ const NO_SOCKET: u32 = 65534;
 /// `arp_offset`.
 #[inline(never)]
 pub(super) fn check_arp(ctx: TcContext, arp_offset: usize) -> Action {
-    let mut cursor = Cursor::read(&ctx);
+    let mut cursor = Cursor::read_only(&ctx);
     // The mask proves to the verifier that the offset is small.
     cursor.skip(arp_offset & 0xff);
     let Some(arp) = cursor.take::<ArpHdr>() else {
         return Action::Next;
     };
 
-    // Check the agent's heartbeat, and record it if the agent is gone. Established flows never read the time, so this
-    // is done for every ARP packet.
+    // The programs must notice when the agent is gone, but the path of established flows never reads the time. So each
+    // ARP packet checks the agent's heartbeat.
     abandoned::update_agent_state();
     drop_forbidden_claim::<V4>(arp.spa, identify_sender(&ctx), Reason::ArpFenced)
 }
@@ -59,7 +59,7 @@ pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
 /// for the VIP, or any message with the VIP as its source. The IPv6 header is at `ip_offset`.
 #[inline(never)]
 pub(super) fn check_discovery(ctx: TcContext, ip_offset: usize) -> Action {
-    let mut cursor = Cursor::read(&ctx);
+    let mut cursor = Cursor::read_only(&ctx);
     // The mask proves to the verifier that the offset is small.
     cursor.skip(ip_offset & 0xff);
     let Some(ip) = cursor.take::<Ipv6Hdr>() else {
@@ -69,9 +69,9 @@ pub(super) fn check_discovery(ctx: TcContext, ip_offset: usize) -> Action {
         return Action::Next;
     };
 
-    // The sender matters once the agent is gone: a process may then take a VIP over, whereas the kernel may only be
-    // speaking for a stale address. The kernel sends solicitations and solicited advertisements through an internal
-    // socket, so they only appear to come from a process.
+    // Once the agent is gone, a process may take a VIP over, but the kernel may not claim a stale address. So the
+    // sender must be identified. The kernel sends solicitations and solicited advertisements through an internal
+    // socket, so only an unsolicited advertisement counts as a process's.
     let mut claim_source = identify_sender(&ctx);
     if claim_source == ClaimSource::Process
         && (icmp[TYPE_OFFSET] != ADVERTISEMENT || icmp[FLAGS_OFFSET] & SOLICITED != 0)
@@ -81,8 +81,11 @@ pub(super) fn check_discovery(ctx: TcContext, ip_offset: usize) -> Action {
 
     if icmp[TYPE_OFFSET] == ADVERTISEMENT
         && let Some(target) = cursor.take::<[u8; 16]>()
-        && drop_forbidden_claim::<V6>(Halves::of(target), claim_source, Reason::NdFenced)
-            == Action::Drop
+        && drop_forbidden_claim::<V6>(
+            Ipv6Address::from_octets(target),
+            claim_source,
+            Reason::NdFenced,
+        ) == Action::Drop
     {
         return Action::Drop;
     }
@@ -103,7 +106,7 @@ fn identify_sender(ctx: &TcContext) -> ClaimSource {
 }
 
 /// Drops an ARP or neighbour discovery packet whose `sender` address is a VIP that this host may not announce, and
-/// counts the drop for `reason`.
+/// counts the drop for `reason`. `claim_source` says who has sent it: the agent, another process or the kernel.
 #[inline(always)]
 fn drop_forbidden_claim<F: Family>(
     sender: F::Bytes,
@@ -111,8 +114,8 @@ fn drop_forbidden_claim<F: Family>(
     reason: Reason,
 ) -> Action {
     let address = F::address(sender);
-    // The map also has fixed host addresses. Only those with the flag `VIRTUAL` are VIPs. `allows_claim` is the usual
-    // check: while the agent runs, it allows only the owner.
+    // The map also has fixed host addresses. Only those with the flag `VIRTUAL` are VIPs. `allows_claim` requires
+    // ownership while the agent runs, and has the rules for its absence too.
     match maps::vip(&address).filter(|vip| vip.flags & VIRTUAL != 0) {
         Some(vip) if !abandoned::allows_claim(&address, vip, claim_source) => {
             count::reason(reason);

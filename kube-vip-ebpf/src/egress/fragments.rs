@@ -1,7 +1,7 @@
 //! Fragmented replies: later fragments have no ports, so they get the source VIP recorded for the first.
 
 use aya_ebpf::programs::TcContext;
-use kube_vip_common::fragment::{Fate, FragmentKey, LEFT};
+use kube_vip_common::fragment::{Fate as FragmentRecord, FragmentKey, LEFT as OUTGOING};
 use kube_vip_common::growth::Group;
 use kube_vip_common::stats::Reason;
 
@@ -22,9 +22,9 @@ pub(super) fn remember<F: Family>(
     reply_record: &F::FlowRecord,
 ) {
     let (vip, _, backend_id) = F::record_parts(reply_record);
-    // The record type, `Fate`, is shared with ingress. Here its field `verdict` holds the backend's id, for which later
+    // The record type is shared with ingress. Here its field `verdict` holds the backend's id, for which later
     // fragments are counted. `link` and `ttl` are unused.
-    let record = Fate {
+    let record = FragmentRecord {
         verdict: backend_id.into(),
         source: F::address(vip),
         destination: F::address(client),
@@ -32,8 +32,7 @@ pub(super) fn remember<F: Family>(
         ttl: 0,
     };
 
-    // `LEFT` is the key's direction: outgoing.
-    let key = FragmentKey::from_words(F::fragment_key(source, client, fragment_id, LEFT));
+    let key = FragmentKey::from_words(F::fragment_key(source, client, fragment_id, OUTGOING));
     // On failure, later fragments leave unchanged and the client cannot reassemble the packet.
     let _ = FRAGS_REF.insert(key, record, 0);
     // Count the new entry, so that the agent enlarges the table in time.
@@ -50,8 +49,7 @@ pub(super) fn rewrite_later_fragment<F: Family>(
     client: F::Bytes,
     fragment_id: u32,
 ) -> Action {
-    // `LEFT` is the key's direction: outgoing.
-    let key = F::fragment_key(source, client, fragment_id, LEFT);
+    let key = F::fragment_key(source, client, fragment_id, OUTGOING);
     let Some(record) = maps::first_fragment_record(&FragmentKey::from_words(key)) else {
         return Action::Next;
     };

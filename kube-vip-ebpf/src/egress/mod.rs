@@ -53,13 +53,15 @@ impl SlowPath for V4 {
         clamp::clamp4(ctx.skb.skb);
     }
 
+    /// Decides whether to drop an outgoing IPv4 RST with which a backend refuses a connection, so that the client
+    /// retries.
     #[inline(always)]
     fn handle_reset(ctx: &TcContext, backend_id: u32) -> Action {
         Action::from_number(reset::reset_leaving4(ctx.skb.skb, backend_id))
     }
 
-    /// Runs the egress slow path for a packet whose IPv4 header is at `ip_offset`: first the handler for replies,
-    /// and then, if that finds an ICMP message, the one for errors.
+    /// Restores the VIP in an outgoing IPv4 packet that the fast paths cannot parse, such as a fragment. Its IP header
+    /// is at `ip_offset`. The first call handles a backend's reply, and the second an ICMP error.
     #[inline(always)]
     fn run_slow_path(ctx: &TcContext, ip_offset: usize) -> Action {
         let mut verdict = slow_path::unusual_reply4(ctx.skb.skb, ip_offset as u64);
@@ -76,13 +78,15 @@ impl SlowPath for V6 {
         clamp::clamp6(ctx.skb.skb);
     }
 
+    /// Decides whether to drop an outgoing IPv6 RST with which a backend refuses a connection, so that the client
+    /// retries.
     #[inline(always)]
     fn handle_reset(ctx: &TcContext, backend_id: u32) -> Action {
         Action::from_number(reset::reset_leaving6(ctx.skb.skb, backend_id))
     }
 
-    /// Runs the egress slow path for a packet whose IPv6 header is at `ip_offset`: first the handler for replies,
-    /// and then, if that finds an ICMP message, the one for errors.
+    /// Restores the VIP in an outgoing IPv6 packet that the fast paths cannot parse, such as a fragment. Its IP header
+    /// is at `ip_offset`. The first call handles a backend's reply, and the second an ICMP error.
     #[inline(always)]
     fn run_slow_path(ctx: &TcContext, ip_offset: usize) -> Action {
         let mut verdict = slow_path::unusual_reply6(ctx.skb.skb, ip_offset as u64);
@@ -151,7 +155,7 @@ fn process(ctx: &TcContext) -> Action {
         return action;
     }
 
-    let mut cursor = Cursor::read(ctx);
+    let mut cursor = Cursor::read_only(ctx);
     let Some(ethernet) = cursor.take::<EthHdr>() else {
         return Action::Next;
     };

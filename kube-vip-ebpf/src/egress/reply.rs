@@ -118,8 +118,8 @@ pub(super) fn rewrite<F: Family>(
     };
 
     if reply_record.flags() & DIRECT != 0 && expected_ack != 0 {
-        // The client has since connected directly to the backend from the same port, and this SYN-ACK answers that
-        // connection. The balanced flow's records are stale.
+        // The flag says that the client has reused its port to connect to the backend's own address. This SYN-ACK
+        // answers that connection, so the records of the older flow through the VIP are stale.
         record::forget::<F>(&record::flow_tuple::<F>(client, ports, reply_record), &reply_tuple);
         count::reason(Reason::FlowReplaced);
         return Outcome::Unchanged;
@@ -129,7 +129,7 @@ pub(super) fn rewrite<F: Family>(
 
     let (vip, vip_port, backend_id) = F::record_parts(reply_record);
     // If the client's port was replaced to avoid a collision, restore it too.
-    let new_ports = match reply_record.new_client_port() {
+    let new_ports = match reply_record.translated_client_port() {
         0 => Ports { source: vip_port, ..ports },
         client_port => Ports { source: vip_port, destination: client_port, ..ports },
     };
@@ -137,12 +137,12 @@ pub(super) fn rewrite<F: Family>(
     let (packets, bytes) = segments_and_bytes(ctx, ip_offset);
     if is_plain
         && source == vip
-        && new_ports.wire() == ports.wire()
+        && new_ports.in_network_order() == ports.in_network_order()
         && reply_record.flags() & UNTRANSLATED == 0
     {
-        // The reply has the right source already, as those of a service proxy such as kube-proxy do. So has a flow that
-        // these programs leave `UNTRANSLATED` for netfilter. But that one must yield `Rewritten`, so that the caller
-        // can still withhold its reset or clamp its MSS.
+        // There is nothing to rewrite, as for the replies of a service proxy such as kube-proxy. Two kinds of reply
+        // skip this shortcut and yield `Rewritten`, because the caller has more to do: one that may be a first
+        // fragment, and one that netfilter has translated (`UNTRANSLATED`), whose RST or MSS may still need handling.
         count::replied(backend_id, packets, bytes);
         return Outcome::Unchanged;
     }
@@ -191,15 +191,16 @@ pub(super) fn segments_and_bytes(ctx: &TcContext, ip_offset: usize) -> (u64, u64
 
 /// Reads what a backend's reply says about the state of its connection, and packs it into one word to save stack.
 ///
-/// The low bits hold the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects (see [`encode_sequence`]). The high
-/// bits hold the TCP flags as [`record::flag_bits`], and [`REFUSAL_BIT`] for an RST that refuses a new connection.
+/// For a SYN-ACK or an SCTP INIT ACK, the low bits hold the number that the client must acknowledge (see
+/// [`encode_sequence`]). Above them are the TCP flags as [`record::flag_bits`], and [`REFUSAL_BIT`] for an RST that
+/// refuses a new connection.
 #[inline(always)]
 fn pack_ack_and_flags(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     if protocol == protocol::TCP
         && let Some(tcp) = cursor.take::<TcpHdr>()
     {
         let flags = transport::read_tcp_flags(tcp);
-        let handshake_bits = if flags.syn && flags.ack {
+        let ack_or_refusal = if flags.syn && flags.ack {
             encode_sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1))
         } else if flags.rst && tcp.seq == [0; 4] {
             // The reset of a SYN has sequence number 0 (RFC 9293 §3.10.7.1).
@@ -207,12 +208,12 @@ fn pack_ack_and_flags(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
         } else {
             0
         };
-        handshake_bits | u64::from(record::flag_bits(flags)) << FLAGS_SHIFT
+        ack_or_refusal | u64::from(record::flag_bits(flags)) << FLAGS_SHIFT
     } else if protocol == protocol::SCTP
         && let Some([_, _, _, [INIT_ACK, ..], initiate_tag]) = cursor.take::<[Word; 5]>()
     {
-        // The initiate tag follows the common header (three words) and the chunk header (one word). The client echoes
-        // it like an acknowledgement number.
+        // The pattern skips the common header (three words), and matches the chunk's type. The client echoes the
+        // initiate tag like an acknowledgement number.
         encode_sequence(u32::from_be_bytes(*initiate_tag))
     } else {
         0
@@ -230,8 +231,8 @@ const REFUSAL_BIT: u64 = 1 << 40;
 /// Looks up the record for a backend's replies, which holds the VIP to restore, in the tables of established and
 /// half-open flows. Updates its handshake state or UDP timestamp.
 ///
-/// For a SYN-ACK or an SCTP INIT ACK, `expected_ack` has the acknowledgement number that the client must send in its
-/// low 32 bits, and a marker bit above them. It is 0 for other packets.
+/// `expected_ack` is non-zero only if the reply answers a handshake, as a SYN-ACK or an SCTP INIT ACK does. Its low 32
+/// bits are then the number that the client must acknowledge.
 #[inline(always)]
 fn refresh_reply_record<F: Family>(
     reply_tuple: &F::Tuple,
@@ -255,9 +256,9 @@ fn refresh_reply_record<F: Family>(
             if protocol == protocol::UDP {
                 // UDP has no acknowledgement number, so the record keeps the time of the reply instead.
                 *half_open.timestamp_mut() = maps::clock();
-                record::answered::<F>(half_open, half_open.timestamp());
+                record::mark_answered::<F>(half_open, half_open.timestamp());
             } else if expected_ack != 0 {
-                record::answered::<F>(half_open, expected_ack as u32);
+                record::mark_answered::<F>(half_open, expected_ack as u32);
             }
             Some(half_open)
         }

@@ -10,8 +10,9 @@ use crate::family::{Family, Ports, V4, V6, protocol};
 use crate::frame::Cursor;
 use crate::refusal;
 
+/// Drops the RST with which a backend refuses a connection, if the client's repeated SYN may reach another backend.
 #[inline(always)]
-fn stage<F: Family>(ctx: TcContext, backend_id: u32) -> Action {
+fn drop_if_retryable<F: Family>(ctx: TcContext, backend_id: u32) -> Action {
     if withhold::<F>(&ctx, backend_id) == Some(true) { Action::Drop } else { Action::Next }
 }
 
@@ -19,7 +20,7 @@ fn stage<F: Family>(ctx: TcContext, backend_id: u32) -> Action {
 /// may reach another backend. Returns `None` if the packet is not the reset of a SYN.
 #[inline(always)]
 fn withhold<F: Family>(ctx: &TcContext, backend_id: u32) -> Option<bool> {
-    let mut cursor = Cursor::read(ctx);
+    let mut cursor = Cursor::read_only(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     // Move the cursor past any IPv4 options. This fails for an IPv4 fragment or a malformed header.
@@ -38,14 +39,18 @@ fn withhold<F: Family>(ctx: &TcContext, backend_id: u32) -> Option<bool> {
     Some(refusal::withhold(frontend_key, backend_id, u32::from_be_bytes(tcp.ack_seq)))
 }
 
+/// Handles an outgoing IPv4 RST of a backend, and returns an [`Action`] as a number. It is dropped if it refuses a
+/// connection that another backend could take.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn reset_leaving4(ctx: *mut __sk_buff, backend_id: u32) -> i32 {
-    stage::<V4>(TcContext::new(ctx), backend_id) as i32
+    drop_if_retryable::<V4>(TcContext::new(ctx), backend_id) as i32
 }
 
+/// Handles an outgoing IPv6 RST of a backend, and returns an [`Action`] as a number. It is dropped if it refuses a
+/// connection that another backend could take.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn reset_leaving6(ctx: *mut __sk_buff, backend_id: u32) -> i32 {
-    stage::<V6>(TcContext::new(ctx), backend_id) as i32
+    drop_if_retryable::<V6>(TcContext::new(ctx), backend_id) as i32
 }

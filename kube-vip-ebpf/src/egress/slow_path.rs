@@ -17,15 +17,18 @@ pub(super) const IPV6: u32 = 2;
 pub(super) const DISCOVERY: u32 = 3;
 pub(super) const ARP: u32 = 4;
 
-/// Skips up to two in-band VLAN tags. Returns the payload kind in the low byte and its offset in the higher bits.
-/// VLAN devices keep the outermost tag in skb metadata, which needs no skipping.
+/// Classifies the payload behind up to two VLAN tags in the frame's data. VLAN devices keep the outermost tag in skb
+/// metadata, which needs no skipping.
+///
+/// The result's low byte is the kind of payload: IPv4, IPv6, IPv6 neighbour `DISCOVERY`, ARP, or `NOTHING` of interest.
+/// Its higher bits are the payload's offset.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
     const MAX_TAGS: u32 = 2;
 
     let ctx = TcContext::new(ctx);
-    let mut cursor = Cursor::read(&ctx);
+    let mut cursor = Cursor::read_only(&ctx);
     let Some(ethernet) = cursor.take::<EthHdr>() else {
         return NOTHING;
     };
@@ -35,10 +38,10 @@ pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
     for _ in 0..MAX_TAGS {
         if ethertype::is_tag(ether_type) {
             // After a tag's type come two bytes of priority and VLAN ID, and then the next EtherType.
-            let Some([_, _, a, b]) = cursor.take::<Word>() else {
+            let Some([_, _, type0, type1]) = cursor.take::<Word>() else {
                 return NOTHING;
             };
-            ether_type = u16::from_ne_bytes([*a, *b]);
+            ether_type = u16::from_ne_bytes([*type0, *type1]);
             payload_offset += size_of::<Word>() as u32;
         }
     }
@@ -61,9 +64,9 @@ pub(super) const IS_ICMP: i32 = 1;
 #[inline(always)]
 fn handle<F: Family>(ctx: TcContext, ip_offset: usize) -> i32 {
     /// The packet may have VLAN tags or extension headers, or be a fragment.
-    const IS_PLAIN: bool = false;
+    const NOT_PLAIN: bool = false;
 
-    let mut cursor = Cursor::read(&ctx);
+    let mut cursor = Cursor::read_only(&ctx);
     // The mask proves to the verifier that the offset is small.
     cursor.skip(ip_offset & 0xff);
     let Some(ip) = cursor.take::<F::Header>() else {
@@ -95,7 +98,7 @@ fn handle<F: Family>(ctx: TcContext, ip_offset: usize) -> i32 {
         return Action::Next as i32;
     }
 
-    let outcome = reply::rewrite::<F>(&ctx, ip_offset, ip, cursor, protocol, IS_PLAIN);
+    let outcome = reply::rewrite::<F>(&ctx, ip_offset, ip, cursor, protocol, NOT_PLAIN);
     if let Outcome::Rewritten(reply_record) = &outcome
         && is_first_fragment
     {
@@ -104,14 +107,16 @@ fn handle<F: Family>(ctx: TcContext, ip_offset: usize) -> i32 {
     outcome.action() as i32
 }
 
-/// Handles a packet whose IPv4 header is at `ip_offset`.
+/// Restores the VIP as the source of a backend's IPv4 reply that the fast paths cannot parse, such as a fragment or a
+/// tagged frame. Its IP header is at `ip_offset`. Returns an [`Action`] as a number, or [`IS_ICMP`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn unusual_reply4(ctx: *mut __sk_buff, ip_offset: u64) -> i32 {
     handle::<V4>(TcContext::new(ctx), ip_offset as usize)
 }
 
-/// Handles a packet whose IPv6 header is at `ip_offset`.
+/// Restores the VIP as the source of a backend's IPv6 reply that the fast paths cannot parse, such as a fragment or a
+/// tagged frame. Its IP header is at `ip_offset`. Returns an [`Action`] as a number, or [`IS_ICMP`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn unusual_reply6(ctx: *mut __sk_buff, ip_offset: u64) -> i32 {

@@ -3,7 +3,7 @@
 use kube_vip_common::flow::{ANSWERED, Endpoint4, Endpoint6};
 use kube_vip_common::nat::{Nat4, Nat6, REPLY};
 
-use super::{Halves, Link, NatState, Ports, encode_sequence};
+use super::{Ipv6Address, Link, NatState, Ports, encode_sequence};
 use crate::frame::Key as _;
 
 /// Common accessors for IPv4 and IPv6 flow records.
@@ -15,7 +15,7 @@ pub trait Record: Copy {
     fn backend_id(&self) -> u32;
     /// Client port to rewrite to, host order, or 0 to keep it. A flow record has the substitute port, and a reply
     /// record the original one.
-    fn new_client_port(&self) -> u16;
+    fn translated_client_port(&self) -> u16;
     /// The acknowledgement expected from the client, encoded by [`encode_sequence`]; 0 until the backend has replied.
     fn expected_ack(&self) -> u64;
     /// A time in `CLOCK` seconds. In the half-open record of a TCP or SCTP reply, it is the expected acknowledgement
@@ -25,8 +25,8 @@ pub trait Record: Copy {
     fn flags(&self) -> u16;
     /// Like [`Self::flags`], for writing.
     fn flags_mut(&mut self) -> &mut u16;
-    /// Like [`Self::new_client_port`], for writing.
-    fn new_client_port_mut(&mut self) -> &mut u16;
+    /// Like [`Self::translated_client_port`], for writing.
+    fn translated_client_port_mut(&mut self) -> &mut u16;
     /// Like [`Self::timestamp`], for writing.
     fn timestamp_mut(&mut self) -> &mut u32;
 }
@@ -44,11 +44,14 @@ macro_rules! record {
                 self.backend
             }
 
+            /// Returns the client port that this record rewrites packets to, or 0 if it leaves that port unchanged.
             #[inline(always)]
-            fn new_client_port(&self) -> u16 {
+            fn translated_client_port(&self) -> u16 {
                 self.client_port
             }
 
+            /// Returns the ACK number that completes the handshake, encoded so that it is never 0. Returns 0 until the
+            /// backend has answered. A half-open reply record keeps this number in place of its timestamp, `stamp`.
             #[inline(always)]
             fn expected_ack(&self) -> u64 {
                 if self.flags & ANSWERED != 0 { encode_sequence(self.stamp) } else { 0 }
@@ -69,8 +72,9 @@ macro_rules! record {
                 &mut self.flags
             }
 
+            /// Borrows the client port that this record rewrites packets to; 0 leaves that port unchanged.
             #[inline(always)]
-            fn new_client_port_mut(&mut self) -> &mut u16 {
+            fn translated_client_port_mut(&mut self) -> &mut u16 {
                 &mut self.client_port
             }
 
@@ -104,18 +108,18 @@ pub trait NatEntry {
 }
 
 macro_rules! nat_entry {
-    ($($nat:ty: $bytes:ty = $of:expr;)+) => {
+    ($($nat:ty: $bytes:ty = $from_octets:expr;)+) => {
         $(impl NatEntry for $nat {
             type Bytes = $bytes;
 
             #[inline(always)]
             fn source(&self) -> $bytes {
-                $of(&self.source)
+                $from_octets(&self.source)
             }
 
             #[inline(always)]
             fn destination(&self) -> $bytes {
-                $of(&self.destination)
+                $from_octets(&self.destination)
             }
 
             #[inline(always)]
@@ -148,5 +152,5 @@ macro_rules! nat_entry {
 
 nat_entry! {
     Nat4: [u8; 4] = |bytes: &[u8; 4]| *bytes;
-    Nat6: Halves = Halves::of;
+    Nat6: Ipv6Address = Ipv6Address::from_octets;
 }

@@ -120,12 +120,16 @@ fn walk(frame: impl Frame, start: u64, mut next_header: u8) -> u64 {
         | u64::from(fragment_id) << ID_SHIFT
 }
 
+/// Walks the IPv6 extension headers from offset `start` at XDP, as a global function that is verified only once. The
+/// result packs their total length, the upper-layer protocol, and the kind and id of a fragment.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn extensions(ctx: *mut xdp_md, start: u64, next_header: u64) -> u64 {
     walk(Xdp(ctx), start, next_header as u8)
 }
 
+/// Walks the IPv6 extension headers from offset `start` at TC, as a global function that is verified only once. The
+/// result packs their total length, the upper-layer protocol, and the kind and id of a fragment.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn tc_extensions(ctx: *mut __sk_buff, start: u64, next_header: u64) -> u64 {

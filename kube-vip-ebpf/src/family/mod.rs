@@ -15,13 +15,13 @@ use kube_vip_common::hash::FlowHash;
 use kube_vip_common::node::{Hop, Node};
 use kube_vip_common::stray::Stray;
 
-use crate::frame::{Addresses, Cursor, Wire};
+use crate::frame::{Cursor, MacPair, Wire};
 use crate::hook::{Frame, Hook};
 use crate::maps::FlowTable;
 
 pub use self::entries::{NatEntry, Record};
 pub use self::v4::V4;
-pub use self::v6::{Halves, V6};
+pub use self::v6::{Ipv6Address, V6};
 
 /// Set to 0 by the agent at load time if there is no IPv6 VIP.
 #[unsafe(no_mangle)]
@@ -81,7 +81,7 @@ impl Ports {
 
     /// Both ports in network byte order.
     #[inline(always)]
-    pub(crate) fn wire(self) -> u32 {
+    pub(crate) fn in_network_order(self) -> u32 {
         join_u16(self.source.to_be(), self.destination.to_be())
     }
 
@@ -139,7 +139,7 @@ pub struct Link {
     /// Egress interface; 0 while unknown.
     pub ifindex: u32,
     /// Next-hop and source MAC addresses.
-    pub addresses: Addresses,
+    pub addresses: MacPair,
 }
 
 impl Link {
@@ -191,7 +191,7 @@ impl PackedPayload {
 
     /// Unpacks the word, whose low byte is the protocol, and whose higher bits say what kind of payload it is.
     #[inline(always)]
-    pub fn payload(self) -> Payload {
+    pub fn unpack(self) -> Payload {
         // Without `black_box`, LLVM could unpack the word earlier, and keep the enum on the stack. Older verifiers
         // reject its uninitialised byte.
         let number = core::hint::black_box(self.0);
@@ -263,7 +263,7 @@ pub trait Family {
         change: Sum,
     );
     /// Swaps source and destination.
-    fn turn(ip: &mut Self::Header);
+    fn swap_addresses(ip: &mut Self::Header);
     /// Writes a complete header for a payload of `length` bytes.
     fn write(
         ip: &mut Self::Header,
@@ -358,8 +358,8 @@ pub trait Family {
     fn replies() -> &'static Records<Self>;
     /// `HALF4` or `HALF6`.
     fn half_open_table() -> &'static Records<Self>;
-    /// `STRAYS4` or `STRAYS6`.
-    fn strays() -> &'static FlowTable<Self::Tuple, Stray>;
+    /// `STRAYS4` or `STRAYS6`: the connections that peers have reported as their own.
+    fn peer_reports() -> &'static FlowTable<Self::Tuple, Stray>;
 
     /// Looks up `NAT4` or `NAT6`.
     fn nat_entry(tuple: &Self::Tuple) -> Option<&'static Self::Nat>;
@@ -389,7 +389,7 @@ pub trait Family {
         is_udp: bool,
     ) -> Result<(), i64>;
     /// Updates the ICMP or ICMPv6 checksum at `checksum_offset` for a changed outer or quoted address.
-    fn replace_in_error(
+    fn update_icmp_checksum(
         ctx: &TcContext,
         checksum_offset: usize,
         old: Self::Bytes,

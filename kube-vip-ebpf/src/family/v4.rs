@@ -136,7 +136,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn turn(ip: &mut Ipv4Hdr) {
+    fn swap_addresses(ip: &mut Ipv4Hdr) {
         (ip.src_addr, ip.dst_addr) = (ip.dst_addr, ip.src_addr);
     }
 
@@ -205,10 +205,12 @@ impl Family for V4 {
         }
     }
 
+    /// Returns the payload's protocol, or `None` if the packet has options or is a fragment.
     #[inline(always)]
     fn protocol_if_no_options(ip: &Ipv4Hdr) -> Option<u8> {
-        let is_whole = u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT_MASK) == 0;
-        (ip.vihl & 0xf == 5 && is_whole).then_some(ip.proto)
+        let is_unfragmented = u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT_MASK) == 0;
+        // The low four bits are the header's length in words, which is 5 without options.
+        (ip.vihl & 0xf == 5 && is_unfragmented).then_some(ip.proto)
     }
 
     /// Skips any options, classifies the payload, and stores the packet's fragment id in the cursor.
@@ -228,7 +230,10 @@ impl Family for V4 {
     /// addresses, followed by both ports.
     #[inline(always)]
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv4Hdr, ports: Ports) -> bool {
-        let tuple = [join_addresses(ip.src_addr, ip.dst_addr), super::join_u32(ports.wire(), 0)];
+        let tuple = [
+            join_addresses(ip.src_addr, ip.dst_addr),
+            super::join_u32(ports.in_network_order(), 0),
+        ];
         helpers::has_connected_socket(ctx, &tuple, SOCKET_TUPLE_BYTES)
     }
 
@@ -237,7 +242,9 @@ impl Family for V4 {
     #[inline(always)]
     fn has_connection(ctx: impl Hook, arriving: &Tuple4) -> bool {
         let (source, destination, ports) = Self::tuple_parts(arriving);
-        let tuple = [join_addresses(source, destination), super::join_u32(ports.wire(), 0)];
+        // The 0 only pads the tuple to whole words.
+        let tuple =
+            [join_addresses(source, destination), super::join_u32(ports.in_network_order(), 0)];
         helpers::has_connection(ctx, &tuple, SOCKET_TUPLE_BYTES, ports.protocol)
     }
 
@@ -247,9 +254,11 @@ impl Family for V4 {
         matches!(kind, 3 | 11 | 12)
     }
 
+    /// Returns how the ICMP checksum changes when an address in the outer or the quoted IP header is replaced: not at
+    /// all.
     #[inline(always)]
     fn icmp_checksum_delta(_: [u8; 4], _: [u8; 4]) -> Sum {
-        // The quoted header's checksum cancels out the change, and ICMP has no pseudo-header.
+        // A quoted address and its header's checksum change by opposite amounts, and ICMP has no pseudo-header.
         Sum::default()
     }
 
@@ -285,6 +294,7 @@ impl Family for V4 {
 
     #[inline(always)]
     fn node_address(node: &Node) -> [u8; 4] {
+        // The field stores the address IPv4-mapped, in 16 bytes.
         node.v4.v4()
     }
 
@@ -336,12 +346,16 @@ impl Family for V4 {
         (tuple.source, tuple.destination, ports)
     }
 
+    /// Builds a flow record that rewrites packets to `address` and `port`. Whole words keep the stack access aligned.
     #[inline(always)]
     fn new_record(address: [u8; 4], port: u16, backend: u32) -> Endpoint4 {
+        // The three words hold: address, port and flags; backend id and client port; timestamp. The zeros are initial
+        // values and padding.
         let first = super::join_u32(u32::from_ne_bytes(address), super::join_u16(port, 0));
         Endpoint4::from_words([first, super::join_u32(backend, 0), 0])
     }
 
+    /// Returns the address, the port and the backend id in a flow record.
     #[inline(always)]
     fn record_parts(endpoint: &Endpoint4) -> ([u8; 4], u16, u32) {
         (endpoint.address, endpoint.port, endpoint.backend)
@@ -367,13 +381,15 @@ impl Family for V4 {
         &HALF4_REF
     }
 
+    /// Returns the table of connections that peers have reported as their own.
     #[inline(always)]
-    fn strays() -> &'static maps::FlowTable<Tuple4, Stray> {
+    fn peer_reports() -> &'static maps::FlowTable<Tuple4, Stray> {
         &STRAYS4_REF
     }
 
     #[inline(always)]
     fn nat_entry(tuple: &Tuple4) -> Option<&'static Nat4> {
+        // Wrapping the value again turns the mutable reference into a shared one.
         Some(maps::get_inlined(&NAT4_REF, tuple)?)
     }
 
@@ -464,9 +480,10 @@ impl Family for V4 {
         helpers::replace_v4(ctx, checksum_offset, old, new, is_udp)
     }
 
+    /// Does nothing, because replacing an IPv4 address in an ICMP error does not change the ICMP checksum.
     #[inline(always)]
-    fn replace_in_error(_: &TcContext, _: usize, _: [u8; 4], _: [u8; 4]) -> Result<(), i64> {
-        // As in `icmp_checksum_delta`.
+    fn update_icmp_checksum(_: &TcContext, _: usize, _: [u8; 4], _: [u8; 4]) -> Result<(), i64> {
+        // A quoted address and its header's checksum change by opposite amounts, and ICMP has no pseudo-header.
         Ok(())
     }
 

@@ -31,12 +31,12 @@ const SOCKET_TUPLE_BYTES: u32 = 36;
 
 /// An IPv6 address as two native-endian words. Sixteen separate bytes would each take a register or stack slot.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Halves {
+pub struct Ipv6Address {
     high: u64,
     low: u64,
 }
 
-impl Halves {
+impl Ipv6Address {
     #[inline(always)]
     pub fn of(bytes: &[u8; 16]) -> Self {
         let [high, low] = frame::address_words(bytes);
@@ -50,7 +50,7 @@ impl Halves {
 
     /// The address as four words, for checksums.
     #[inline(always)]
-    pub fn numbers(self) -> [u32; 4] {
+    pub fn checksum_words(self) -> [u32; 4] {
         let Self { high, low } = self;
         [high as u32, (high >> 32) as u32, low as u32, (low >> 32) as u32]
     }
@@ -58,7 +58,7 @@ impl Halves {
 
 impl Family for V6 {
     type Header = Ipv6Hdr;
-    type Bytes = Halves;
+    type Bytes = Ipv6Address;
     type Tuple = Tuple6;
     type FlowRecord = Endpoint6;
     type Nat = Nat6;
@@ -67,13 +67,13 @@ impl Family for V6 {
     const ENCAPSULATED: u8 = protocol::IPV6;
 
     #[inline(always)]
-    fn source(ip: &Ipv6Hdr) -> Halves {
-        Halves::of(&ip.src_addr)
+    fn source(ip: &Ipv6Hdr) -> Ipv6Address {
+        Ipv6Address::from_octets(&ip.src_addr)
     }
 
     #[inline(always)]
-    fn destination(ip: &Ipv6Hdr) -> Halves {
-        Halves::of(&ip.dst_addr)
+    fn destination(ip: &Ipv6Hdr) -> Ipv6Address {
+        Ipv6Address::from_octets(&ip.dst_addr)
     }
 
     #[inline(always)]
@@ -98,13 +98,13 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn set_destination(ctx: impl Hook, ip: &mut Ipv6Hdr, destination: Halves) {
+    fn set_destination(ctx: impl Hook, ip: &mut Ipv6Hdr, destination: Ipv6Address) {
         ctx.update_packet_sum(Self::checksum_delta(Self::destination(ip), destination));
         ip.dst_addr = destination.octets();
     }
 
     #[inline(always)]
-    fn set_source(ctx: impl Hook, ip: &mut Ipv6Hdr, source: Halves) {
+    fn set_source(ctx: impl Hook, ip: &mut Ipv6Hdr, source: Ipv6Address) {
         ctx.update_packet_sum(Self::checksum_delta(Self::source(ip), source));
         ip.src_addr = source.octets();
     }
@@ -114,8 +114,8 @@ impl Family for V6 {
     fn translate(
         ctx: impl Hook,
         ip: &mut Ipv6Hdr,
-        source: Halves,
-        destination: Halves,
+        source: Ipv6Address,
+        destination: Ipv6Address,
         hop_limit: u8,
         change: Sum,
     ) {
@@ -126,13 +126,19 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn turn(ip: &mut Ipv6Hdr) {
+    fn swap_addresses(ip: &mut Ipv6Hdr) {
         (ip.src_addr, ip.dst_addr) = (ip.dst_addr, ip.src_addr);
     }
 
     /// Writes a complete IPv6 header for a payload of `length` bytes.
     #[inline(always)]
-    fn write(ip: &mut Ipv6Hdr, source: Halves, destination: Halves, protocol: u8, length: u16) {
+    fn write(
+        ip: &mut Ipv6Hdr,
+        source: Ipv6Address,
+        destination: Ipv6Address,
+        protocol: u8,
+        length: u16,
+    ) {
         *ip = Ipv6Hdr {
             // Version 6, with no traffic class or flow label.
             vcf: [0x60, 0, 0, 0],
@@ -146,10 +152,11 @@ impl Family for V6 {
 
     /// Returns the one's complement sum of the pseudo-header, for a transport segment of `length` bytes.
     #[inline(always)]
-    fn pseudo(source: Halves, destination: Halves, protocol: u8, length: u16) -> Sum {
+    fn pseudo(source: Ipv6Address, destination: Ipv6Address, protocol: u8, length: u16) -> Sum {
         let [high, low] = length.to_be_bytes();
-        let [a, b, c, d] = source.numbers();
-        let [e, f, g, h] = destination.numbers();
+        // Each address is summed as four 32-bit words.
+        let [a, b, c, d] = source.checksum_words();
+        let [e, f, g, h] = destination.checksum_words();
 
         let addresses = Sum::default().add(a).add(b).add(c).add(d).add(e).add(f).add(g).add(h);
         addresses
@@ -162,12 +169,16 @@ impl Family for V6 {
         u32::from(u16::from_be_bytes(ip.payload_len)) + size_of::<Ipv6Hdr>() as u32
     }
 
+    /// Whether errors and resets may be sent to `source`. It must not be a multicast, unspecified or loopback address.
     #[inline(always)]
-    fn is_answerable(source: Halves) -> bool {
-        // Not multicast; the upper half of the unspecified and the loopback address is zero.
+    fn is_answerable(source: Ipv6Address) -> bool {
+        // The shift extracts the first byte, which is 0xff for multicast. The other two addresses have a zero upper
+        // half.
         source.high.to_be() >> 56 != 0xff && source.high != 0
     }
 
+    /// Returns the Next Header field. IPv6 has no options to skip, and for an extension header the result is that
+    /// header's type, which callers do not take for TCP or UDP.
     #[inline(always)]
     fn protocol_after_options<const W: bool>(ip: &Ipv6Hdr, _: &mut Cursor<'_, W>) -> Option<u8> {
         Some(ip.next_hdr)
@@ -193,7 +204,8 @@ impl Family for V6 {
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
         let from = Self::source(ip);
         let to = Self::destination(ip);
-        let tuple = [from.high, from.low, to.high, to.low, super::join_u32(ports.wire(), 0)];
+        let tuple =
+            [from.high, from.low, to.high, to.low, super::join_u32(ports.in_network_order(), 0)];
         helpers::has_connected_socket(ctx, &tuple, SOCKET_TUPLE_BYTES)
     }
 
@@ -202,7 +214,8 @@ impl Family for V6 {
     #[inline(always)]
     fn has_connection(ctx: impl Hook, arriving: &Tuple6) -> bool {
         let (from, to, ports) = Self::tuple_parts(arriving);
-        let tuple = [from.high, from.low, to.high, to.low, super::join_u32(ports.wire(), 0)];
+        let tuple =
+            [from.high, from.low, to.high, to.low, super::join_u32(ports.in_network_order(), 0)];
         helpers::has_connection(ctx, &tuple, SOCKET_TUPLE_BYTES, ports.protocol)
     }
 
@@ -213,46 +226,48 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn icmp_checksum_delta(old: Halves, new: Halves) -> Sum {
+    fn icmp_checksum_delta(old: Ipv6Address, new: Ipv6Address) -> Sum {
         // The checksum covers quoted addresses as payload, and outer addresses through the pseudo-header.
         Self::checksum_delta(old, new)
     }
 
+    /// Converts an IPv6 address from its form in registers to the one that the maps store.
     #[inline(always)]
-    fn address(bytes: Halves) -> Address {
-        Address::from_v6(bytes.octets())
+    fn address(address: Ipv6Address) -> Address {
+        Address::from_v6(address.octets())
     }
 
     #[inline(always)]
-    fn frontend_key(destination: Halves, ports: Ports) -> [u64; 3] {
+    fn frontend_key(destination: Ipv6Address, ports: Ports) -> [u64; 3] {
         [destination.high, destination.low, ports.frontend_word()]
     }
 
     #[inline(always)]
-    fn fragment_key(from: Halves, to: Halves, id: u32, direction: u32) -> [u64; 5] {
+    fn fragment_key(from: Ipv6Address, to: Ipv6Address, id: u32, direction: u32) -> [u64; 5] {
         [from.high, from.low, to.high, to.low, super::join_u32(id, direction)]
     }
 
     #[inline(always)]
-    fn bytes(address: &Address) -> Halves {
-        Halves::of(&address.octets)
+    fn bytes(address: &Address) -> Ipv6Address {
+        Ipv6Address::from_octets(&address.octets)
+    }
+
+    /// Hashes an address to its bit in `FILTER`, the bitmaps that preselect the packets for our addresses.
+    #[inline(always)]
+    fn filter_bit(address: Ipv6Address) -> Bit {
+        Bit::of_v6(address.high, address.low)
     }
 
     #[inline(always)]
-    fn filter_bit(bytes: Halves) -> Bit {
-        Bit::of_v6(bytes.high, bytes.low)
-    }
-
-    #[inline(always)]
-    fn node_address(node: &Node) -> Halves {
-        Halves::of(&node.v6.octets)
+    fn node_address(node: &Node) -> Ipv6Address {
+        Ipv6Address::from_octets(&node.v6.octets)
     }
 
     /// Whether `address` is in the node's Pod CIDR.
     #[inline(always)]
-    fn is_pod_of(node: &Node, address: Halves) -> bool {
-        let network = Halves::of(&node.pods6.network.octets);
-        let mask = Halves::of(&node.pods6.mask.octets);
+    fn is_pod_of(node: &Node, address: Ipv6Address) -> bool {
+        let network = Ipv6Address::from_octets(&node.pods6.network.octets);
+        let mask = Ipv6Address::from_octets(&node.pods6.mask.octets);
         address.high & mask.high == network.high && address.low & mask.low == network.low
     }
 
@@ -262,20 +277,25 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn checksum_delta(old: Halves, new: Halves) -> Sum {
-        let [a, b, c, d] = old.numbers();
-        let [e, f, g, h] = new.numbers();
+    fn checksum_delta(old: Ipv6Address, new: Ipv6Address) -> Sum {
+        let [a, b, c, d] = old.checksum_words();
+        let [e, f, g, h] = new.checksum_words();
         Sum::default().remove(a).add(e).remove(b).add(f).remove(c).add(g).remove(d).add(h)
     }
 
     #[inline(always)]
-    fn hash_client(seed: u64, source: Halves) -> FlowHash {
+    fn hash_client(seed: u64, source: Ipv6Address) -> FlowHash {
         FlowHash::new(seed).mix(source.high.to_be()).mix(source.low.to_be())
     }
 
     /// Hashes the 5-tuple. All hosts must compute the same value, because it selects the backend.
     #[inline(always)]
-    fn hash_flow(seed: u64, source: Halves, destination: Halves, ports: Ports) -> FlowHash {
+    fn hash_flow(
+        seed: u64,
+        source: Ipv6Address,
+        destination: Ipv6Address,
+        ports: Ports,
+    ) -> FlowHash {
         // `to_be` gives hosts of either byte order the same numbers.
         let high = destination.high.to_be();
         let low = destination.low.to_be();
@@ -284,29 +304,37 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn tuple(from: Halves, to: Halves, p: Ports) -> Tuple6 {
+    fn tuple(from: Ipv6Address, to: Ipv6Address, p: Ports) -> Tuple6 {
         Tuple6::from_words([from.high, from.low, to.high, to.low, p.word()])
     }
 
     #[inline(always)]
-    fn tuple_parts(tuple: &Tuple6) -> (Halves, Halves, Ports) {
+    fn tuple_parts(tuple: &Tuple6) -> (Ipv6Address, Ipv6Address, Ports) {
         let ports = Ports {
             source: tuple.source_port,
             destination: tuple.destination_port,
             protocol: tuple.protocol as u8,
         };
-        (Halves::of(&tuple.source), Halves::of(&tuple.destination), ports)
+        (
+            Ipv6Address::from_octets(&tuple.source),
+            Ipv6Address::from_octets(&tuple.destination),
+            ports,
+        )
     }
 
+    /// Builds a flow record that rewrites packets to `address` and `port`. Whole words keep the stack access aligned.
     #[inline(always)]
-    fn new_record(address: Halves, port: u16, backend: u32) -> Endpoint6 {
+    fn new_record(address: Ipv6Address, port: u16, backend: u32) -> Endpoint6 {
+        // The third word holds the port, the flags (0) and the backend id. The fourth has the client port and the
+        // timestamp, which start as 0.
         let third = super::join_u32(super::join_u16(port, 0), backend);
         Endpoint6::from_words([address.high, address.low, third, 0])
     }
 
+    /// Returns the address, the port and the backend id in a flow record.
     #[inline(always)]
-    fn record_parts(endpoint: &Endpoint6) -> (Halves, u16, u32) {
-        (Halves::of(&endpoint.address), endpoint.port, endpoint.backend)
+    fn record_parts(endpoint: &Endpoint6) -> (Ipv6Address, u16, u32) {
+        (Ipv6Address::from_octets(&endpoint.address), endpoint.port, endpoint.backend)
     }
 
     #[inline(always)]
@@ -324,25 +352,30 @@ impl Family for V6 {
         &HALF6_REF
     }
 
+    /// Returns the table of connections that peers have reported as their own.
     #[inline(always)]
-    fn strays() -> &'static maps::FlowTable<Tuple6, Stray> {
+    fn peer_reports() -> &'static maps::FlowTable<Tuple6, Stray> {
         &STRAYS6_REF
     }
 
     #[inline(always)]
     fn nat_entry(tuple: &Tuple6) -> Option<&'static Nat6> {
+        // Wrapping the value again turns the mutable reference into a shared one.
         Some(maps::get_inlined(&NAT6_REF, tuple)?)
     }
 
-    /// Whether a NAT entry for `tuple` exists and is the opposite direction of `flow`: it rewrites packets to `flow`
-    /// with source and destination swapped.
+    /// Whether a NAT entry for `tuple` exists and is the opposite direction of `flow`. The source that it writes must
+    /// be the destination of `flow`, and the other way round, for both ports and addresses.
     #[inline(always)]
     fn nat_is_reverse(tuple: &Tuple6, flow: &Tuple6) -> bool {
         let Some(nat) = Self::nat_entry(tuple) else { return false };
 
         (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
-            && (Halves::of(&nat.source), Halves::of(&nat.destination))
-                == (Halves::of(&flow.destination), Halves::of(&flow.source))
+            && (Ipv6Address::from_octets(&nat.source), Ipv6Address::from_octets(&nat.destination))
+                == (
+                    Ipv6Address::from_octets(&flow.destination),
+                    Ipv6Address::from_octets(&flow.source),
+                )
     }
 
     #[inline(always)]
@@ -360,13 +393,17 @@ impl Family for V6 {
                 destination: nat.source_port,
                 protocol: tuple.protocol as u8,
             };
-            Self::tuple(Halves::of(&nat.destination), Halves::of(&nat.source), ports)
+            Self::tuple(
+                Ipv6Address::from_octets(&nat.destination),
+                Ipv6Address::from_octets(&nat.source),
+                ports,
+            )
         })
     }
 
     /// Converts one direction of a NAT flow to a value of the `NAT6` map.
     #[inline(always)]
-    fn nat_value(translation: &Translation<Halves>) -> Nat6 {
+    fn nat_value(translation: &Translation<Ipv6Address>) -> Nat6 {
         Nat6 {
             source: translation.source.octets(),
             destination: translation.destination.octets(),
@@ -415,8 +452,8 @@ impl Family for V6 {
     fn replace_in_pseudo(
         ctx: &TcContext,
         checksum_offset: usize,
-        old: Halves,
-        new: Halves,
+        old: Ipv6Address,
+        new: Ipv6Address,
         is_udp: bool,
     ) -> Result<(), i64> {
         helpers::update_l4_checksum(ctx, checksum_offset, Self::checksum_delta(old, new), is_udp)
@@ -424,23 +461,23 @@ impl Family for V6 {
 
     /// Updates the ICMPv6 checksum at `checksum_offset` for an address that changes in the outer or the quoted header.
     #[inline(always)]
-    fn replace_in_error(
+    fn update_icmp_checksum(
         ctx: &TcContext,
         checksum_offset: usize,
-        old: Halves,
-        new: Halves,
+        old: Ipv6Address,
+        new: Ipv6Address,
     ) -> Result<(), i64> {
-        const IS_UDP: bool = false;
+        const NOT_UDP: bool = false;
 
-        helpers::update_l4_checksum(ctx, checksum_offset, Self::checksum_delta(old, new), IS_UDP)
+        helpers::update_l4_checksum(ctx, checksum_offset, Self::checksum_delta(old, new), NOT_UDP)
     }
 
     #[inline(always)]
     fn replace_source(
         ctx: &TcContext,
         ip_offset: usize,
-        _: Halves,
-        new: Halves,
+        _: Ipv6Address,
+        new: Ipv6Address,
     ) -> Result<(), i64> {
         ctx.store(ip_offset + offset_of!(Ipv6Hdr, src_addr), &new.octets(), 0)
     }
@@ -450,7 +487,7 @@ impl Family for V6 {
         ctx: &TcContext,
         ip_offset: usize,
         ip: &Ipv6Hdr,
-        new: Halves,
+        new: Ipv6Address,
     ) -> Result<(), i64> {
         Self::replace_source(ctx, ip_offset, Self::source(ip), new)
     }
@@ -461,7 +498,7 @@ impl Family for V6 {
     fn store_source_and_transport(
         ctx: &TcContext,
         ip: &Ipv6Hdr,
-        new_source: Halves,
+        new_source: Ipv6Address,
         transport: [u32; 5],
     ) -> Result<(), i64> {
         let destination = Self::destination(ip);
@@ -487,8 +524,8 @@ impl Family for V6 {
     fn replace_destination(
         ctx: &TcContext,
         ip_offset: usize,
-        _: Halves,
-        new: Halves,
+        _: Ipv6Address,
+        new: Ipv6Address,
     ) -> Result<(), i64> {
         ctx.store(ip_offset + offset_of!(Ipv6Hdr, dst_addr), &new.octets(), 0)
     }

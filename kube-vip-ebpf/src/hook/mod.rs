@@ -76,18 +76,22 @@ pub struct ChecksumChange {
 }
 
 impl ChecksumChange {
-    /// Updates a complete checksum.
+    /// Returns the checksum `check` updated by both deltas. It must be complete, which means that it is not offloaded.
     #[inline(always)]
     fn apply(self, check: [u8; 2]) -> [u8; 2] {
         let new = self.addresses.join(self.ports).update(u16::from_ne_bytes(check));
+        // UDP sends a result of 0 as 0xffff.
         if self.is_udp { checksum::udp(new) } else { new }.to_ne_bytes()
     }
 
     /// Splits this change for a checksum that may be complete or partial (offloaded). Returns a value to store in place
     /// of `check`, and a pseudo-header delta for one call of `bpf_l4_csum_replace`.
     ///
-    /// The helper subtracts the delta from a complete checksum, and adds it to a partial one, which must not change
-    /// with the ports. So half of the ports' delta is subtracted beforehand, and the helper doubles or cancels it.
+    /// The stored value is `check - ports / 2`, and the helper's delta is `addresses + ports / 2`. Only the helper
+    /// knows the kind of checksum, and this gives the right result for both:
+    ///
+    /// * It subtracts the delta from a complete checksum, which gives `check - addresses - ports`.
+    /// * It adds the delta to a partial one, which gives `check + addresses`. That kind does not cover the ports.
     #[inline(always)]
     pub(crate) fn split(self, check: [u8; 2]) -> ([u8; 2], Sum) {
         let half_of_ports_delta = self.half_of_ports_delta();
@@ -98,10 +102,12 @@ impl ChecksumChange {
         (check_to_store, helper_delta)
     }
 
-    /// Returns half of the ports' checksum delta. In one's complement, a rotation to the right divides by two.
+    /// Returns half of the ports' checksum delta. [`Self::split`] applies it in two halves that add up or cancel out.
     #[inline(always)]
     fn half_of_ports_delta(self) -> Sum {
+        // `checksum` folds the sum to 16 bits but also complements it, which `!` undoes.
         let sum = u32::from(!self.ports.checksum());
+        // In one's complement, a 16-bit rotation to the right divides by two.
         Sum::default().add(sum >> 1 | (sum & 1) << 15)
     }
 }
@@ -134,7 +140,8 @@ pub trait Hook: Frame {
     /// The receiving interface. For native XDP on a bond, that is one of its ports.
     fn ifindex(self) -> u32;
 
-    /// See [`SIDE_DEVICE`](kube_vip_common::device::SIDE_DEVICE). Only TC runs on them.
+    /// Whether the packet has arrived on a device other than an uplink, such as a second card or a container bridge.
+    /// Only the TC hook runs on such side devices, so the default is false.
     #[inline(always)]
     fn is_from_side_device(self) -> bool {
         false
@@ -155,14 +162,15 @@ pub trait Hook: Frame {
         0
     }
 
-    /// Whether the kernel has accepted the destination MAC address as its own. A bond in mode `balance-alb`
-    /// has one for each port.
+    /// Whether the kernel has accepted the destination MAC address as its own. That may be one of several, as on a bond
+    /// in mode `balance-alb`. The default is false, for XDP, which runs before the kernel decides.
     #[inline(always)]
     fn is_for_host(self) -> bool {
         false
     }
 
-    /// False if a TCP or UDP checksum is certainly complete, given the sum of its pseudo-header.
+    /// Whether a TCP or UDP checksum may be partial: it covers only the pseudo-header, and offloading completes it
+    /// later. The default is false, for XDP, which sees frames as they were on the wire.
     #[inline(always)]
     fn may_be_partial(self, _check: [u8; 2], _pseudo_header: Sum) -> bool {
         false

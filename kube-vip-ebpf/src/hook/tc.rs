@@ -82,6 +82,7 @@ impl Hook for Tc {
         field!(self.0, gso_size)
     }
 
+    /// Whether the packet has arrived on a device other than an uplink, such as a second card or a container bridge.
     #[inline(always)]
     fn is_from_side_device(self) -> bool {
         self.read_cb::<CB_FLAGS>() & FROM_SIDE_DEVICE != 0
@@ -92,9 +93,13 @@ impl Hook for Tc {
         field!(self.0, pkt_type) == PACKET_HOST
     }
 
+    /// Whether the checksum `check` may be partial: it covers only the pseudo-header, and offloading completes it
+    /// later.
     #[inline(always)]
     fn may_be_partial(self, check: [u8; 2], pseudo_header: Sum) -> bool {
-        // A partial checksum is that sum. Senders of GSO packets differ in the length that they include.
+        // A partial checksum equals the pseudo-header's sum, without the complement that `checksum` applies. That test
+        // fails for GSO packets, whose senders differ in the length that they include, so all of those count as
+        // partial.
         u16::from_ne_bytes(check) == !pseudo_header.checksum() || self.segment_size() != 0
     }
 
@@ -107,8 +112,9 @@ impl Hook for Tc {
         // A checksum that is certainly complete is updated at once.
         if !change.may_be_partial {
             *check = change.apply(*check);
-            // The kernel may also hold a sum of the whole packet (`skb->csum`). In it, the new checksum cancels out the
-            // new ports, so only the checksum's response to the addresses remains to be reported.
+            // The kernel may also hold a sum of the whole packet (`skb->csum`). The ports have risen by their delta,
+            // and the checksum has fallen by both deltas. The net change is minus the address delta, which `checksum()`
+            // gives.
             self.update_packet_sum(Sum::default().add(change.addresses.checksum().into()));
             return;
         }
@@ -117,20 +123,24 @@ impl Hook for Tc {
         let offset = core::hint::black_box(check.as_ptr() as usize - self.start()) as u32;
         self.write_cb::<CB_CHECKSUM_OFFSET>(if change.is_udp { offset | UDP_FLAG } else { offset });
 
-        // A partial checksum must not change with the ports, and only the helper knows whether this one is partial. So
-        // half of the ports' delta is stored at once. The helper applies the address delta, and either doubles or
-        // cancels that half.
+        // A partial checksum must not change with the ports, and only the helper knows whether this one is partial.
+        // `split` gives a value to store and a delta for the helper, which together are right for both kinds.
         let (check_to_store, helper_delta) = change.split(*check);
         *check = check_to_store;
         self.add_to_cb::<CB_PSEUDO_HEADER_DELTA>(helper_delta);
+        // In the sum of the whole packet, the stored checksum cancels out only half of the ports' change.
         self.update_packet_sum(change.half_of_ports_delta());
     }
 
+    /// Notes a `change` to the kernel's sum of the whole packet (`skb->csum`) in the control block. `commit` applies it
+    /// when the program ends.
     #[inline(always)]
     fn update_packet_sum(self, change: Sum) {
         self.add_to_cb::<CB_PACKET_SUM_DELTA>(change);
     }
 
+    /// Marks the packet as kube-vip's, by giving it the priority of the agent's socket. The egress program treats an
+    /// ARP or neighbour discovery packet with this priority as the agent's own.
     #[inline(always)]
     fn mark_as_own(self) {
         // SAFETY: the context is valid for the program's whole run, and TC may write this field.
@@ -143,10 +153,12 @@ impl Hook for Tc {
         unsafe { raw::bpf_skb_pull_data(self.0, bytes.min(self.received_length() as u32)) };
     }
 
-    /// Prepares a packet of `packet_length` bytes to be overwritten with a reply of `reply_length` bytes. The buffer
-    /// first gets a fixed size with spare room, and `commit` cuts it to the length that is saved here.
+    /// Prepares a packet of `packet_length` bytes to be overwritten with a reply of `reply_length` bytes. That length
+    /// is only saved here. When the program ends, `commit` moves the reply by `REPLY_ROOM` bytes and cuts the buffer,
+    /// so the buffer needs twice that room until then.
     ///
-    /// Returns `None` if the buffer is shorter than `packet_length`, or cannot be resized.
+    /// Returns `None` if the buffer is shorter than `packet_length`, or cannot be resized. The caller must hold no
+    /// reference into the frame.
     #[inline(always)]
     unsafe fn resize_for_reply(self, packet_length: u64, reply_length: u64) -> Option<()> {
         if packet_length > self.received_length() {
@@ -191,7 +203,9 @@ impl Tc {
         field!(self.0, protocol) as u16
     }
 
-    /// Whether nftables has relayed this outgoing packet, on the interface where it arrived.
+    /// Whether this outgoing packet is a reply to a Pod's connection that nftables has relayed to another node. It must
+    /// also leave by the interface on which it arrived, because the ingress fast path can relay such replies only that
+    /// way.
     #[inline(always)]
     pub(crate) fn is_relayed(self) -> bool {
         field!(self.0, priority) == RELAYED_PRIORITY
@@ -256,6 +270,8 @@ impl Tc {
         self.write_cb::<CB_FLAGS>(self.read_cb::<CB_FLAGS>() | ETHERNET_ADDED);
     }
 
+    /// Records in the control block that the packet has arrived on a device other than an uplink, such as a container
+    /// bridge. The balancer reads this with [`Hook::is_from_side_device`].
     #[inline(always)]
     pub(crate) fn note_side_device(self) {
         self.write_cb::<CB_FLAGS>(self.read_cb::<CB_FLAGS>() | FROM_SIDE_DEVICE);
@@ -326,12 +342,18 @@ impl Tc {
         core::hint::black_box(());
     }
 
+    /// Adds a checksum delta to those that have been collected in the control block's word `WORD`, for `commit` to
+    /// apply.
     #[inline(always)]
     fn add_to_cb<const WORD: usize>(self, change: Sum) {
+        // `checksum` folds the delta to 16 bits but also complements it, which `!` undoes. The word has room for
+        // carries.
         self.write_cb::<WORD>(self.read_cb::<WORD>() + u32::from(!change.checksum()));
     }
 }
 
+/// Cuts the buffer to the length of a generated reply, which is saved in the control block. Returns 1 on success, and 0
+/// if a helper fails. As a global function, this is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn tc_finish_reply(skb: *mut __sk_buff) -> u32 {
@@ -340,10 +362,9 @@ extern "C" fn tc_finish_reply(skb: *mut __sk_buff) -> u32 {
 
 /// Cuts the buffer to a reply of `length` bytes, whose checksums are complete.
 ///
-/// If the request had a partial (offloaded) checksum, the device would overwrite two bytes of the reply. No helper
-/// clears that state, but the kernel does when the bytes at the checksum's position are removed
-/// (include/linux/skbuff.h, `skb_postpull_rcsum`). So the reply is moved `REPLY_ROOM` bytes towards the end, past that
-/// position, and the gap before it is removed.
+/// If the request had a partial (offloaded) checksum, the device would complete it, and so overwrite two bytes of the
+/// reply. The only way to cancel that is to remove the bytes at the checksum's position (include/linux/skbuff.h,
+/// `skb_postpull_rcsum`). So the reply is first moved `REPLY_ROOM` bytes towards the end, and then the gap is removed.
 #[inline(always)]
 fn finish_reply(ctx: &mut TcContext, length: u32) -> Option<()> {
     type Chunk = [u64; 4];
@@ -357,8 +378,8 @@ fn finish_reply(ctx: &mut TcContext, length: u32) -> Option<()> {
     }
     change_tail(ctx, REPLY_ROOM + length)?;
 
-    // A negative length removes bytes. Kernels before 6.2 check the checksum's position before they remove any. So the
-    // first call removes most of the gap, and the second, for its last few bytes, makes them check again.
+    // Remove the gap in two steps; a negative length removes bytes. Kernels before 6.2 test the checksum's position
+    // before a removal, so only the second call notices that the first has removed it.
     ctx.adjust_room(LAST_STEP_BYTES - REPLY_ROOM as i32, BPF_ADJ_ROOM_MAC, 0).ok()?;
     ctx.adjust_room(-LAST_STEP_BYTES, BPF_ADJ_ROOM_MAC, 0).ok()
 }

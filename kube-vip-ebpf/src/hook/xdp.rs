@@ -46,9 +46,10 @@ impl Hook for Xdp {
         (self.linear_length() == to).then_some(())
     }
 
+    /// Adds or removes bytes at the start of the frame. The helper moves the start, so a negative offset adds bytes.
     #[inline(always)]
     unsafe fn adjust_head(self, room: Headroom) -> Option<()> {
-        // SAFETY: as above.
+        // SAFETY: the context is the program's own, and the caller holds no reference into the frame.
         (unsafe { bpf_xdp_adjust_head(self.0, -room.bytes()) } == 0).then_some(())
     }
 }

@@ -107,7 +107,7 @@ impl<K, V> Entries<K, V> for FlowTable<K, V> {
     #[inline(always)]
     fn remove(&self, key: impl Borrow<K>) -> Result<(), i64> {
         // SAFETY: the key has the table's type.
-        result(unsafe { remove_shared(raw(self), raw::<K>(key.borrow())) })
+        result(unsafe { remove_outlined(raw(self), raw::<K>(key.borrow())) })
     }
 }
 
@@ -117,20 +117,22 @@ pub fn get<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static V> {
     // SAFETY: the types are the table's, and the element stays allocated while the program runs. If it is evicted
     // meanwhile, it may be reused for another connection; the kernel offers nothing better for LRU maps (Linux
     // Documentation/bpf/map_hash.rst, "Concurrency"), and the next packet reads it right.
-    unsafe { find_shared(raw(table), raw(key)).cast::<V>().as_ref() }
+    unsafe { find_outlined(raw(table), raw(key)).cast::<V>().as_ref() }
 }
 
 /// Like [`get`], for writing.
 #[inline(always)]
 pub fn get_mut<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static mut V> {
     // SAFETY: as in `get_inlined`.
-    unsafe { find_shared(raw(table), raw(key)).cast::<V>().as_mut() }
+    unsafe { find_outlined(raw(table), raw(key)).cast::<V>().as_mut() }
 }
 
-/// Like [`get`], with lookups that the verifier inlines.
+/// Looks up `key` in a flow table, and borrows its value for writing. Unlike [`get`], this puts the map lookups into
+/// the caller, where the verifier inlines them.
 #[inline(always)]
 pub fn get_inlined<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static mut V> {
-    // SAFETY: as in `get`. Readers on other CPUs copy single words.
+    // SAFETY: the types are the table's, and the element stays allocated while the program runs. Other CPUs may read
+    // the value while it is written, but they copy single words.
     unsafe { find(raw(table), raw(key)).cast::<V>().as_mut() }
 }
 
@@ -219,10 +221,11 @@ unsafe fn find_in_map(table: Raw, index: u32, key: Raw) -> Raw {
     unsafe { inner_map(table, index).map_or(null_mut(), |map| bpf_map_lookup_elem(map, key)) }
 }
 
-/// [`find`] as a function that is not inlined, which shortens the load time like [`look_up`](crate::helpers::look_up).
+/// Looks up `key` in a flow table, and returns a pointer to its value, or null. This is not inlined, so that all
+/// callers share one copy of the lookups, which shortens the load time.
 #[inline(never)]
-unsafe fn find_shared(table: Raw, key: Raw) -> Raw {
-    // SAFETY: guaranteed by the caller.
+unsafe fn find_outlined(table: Raw, key: Raw) -> Raw {
+    // SAFETY: the caller passes a `FlowTable`, and a key of its type.
     unsafe { find(table, key) }
 }
 
@@ -261,8 +264,10 @@ unsafe fn remove_from_map(table: Raw, index: u32, key: Raw) -> i64 {
     unsafe { inner_map(table, index).map_or(NEGATIVE_ENOENT, |map| bpf_map_delete_elem(map, key)) }
 }
 
+/// Deletes `key` from a flow table, and returns 0 or a negative errno. This is not inlined, so that all callers share
+/// one copy of the code.
 #[inline(never)]
-unsafe fn remove_shared(table: Raw, key: Raw) -> i64 {
-    // SAFETY: guaranteed by the caller.
+unsafe fn remove_outlined(table: Raw, key: Raw) -> i64 {
+    // SAFETY: the caller passes a `FlowTable`, and a key of its type.
     unsafe { remove(table, key) }
 }

@@ -297,10 +297,11 @@ pub fn is_frontend(key: [u64; 3]) -> bool {
 /// collision; `or_decline!` and `decline` mark those paths as cold.
 #[inline(always)]
 pub fn cached_frontend(key: [u64; 3]) -> Option<&'static Frontend> {
-    // A bucket holds the frontend's id plus one, so an empty bucket gives an index beyond the list.
+    // `place` hashes the key to a bucket, which holds the frontend's id plus one. An empty bucket holds 0, so the
+    // subtraction wraps around, and the next lookup fails.
     let id = plain::or_decline!(FRONTEND_IDS.get(place(key))).wrapping_sub(1);
-    let listed = plain::or_decline!(FRONTEND_LIST.get(id));
-    if is_same_key(listed.key.to_words(), key) { Some(&listed.frontend) } else { plain::decline() }
+    let cached = plain::or_decline!(FRONTEND_LIST.get(id));
+    if is_same_key(cached.key.to_words(), key) { Some(&cached.frontend) } else { plain::decline() }
 }
 
 #[inline(always)]
@@ -403,7 +404,7 @@ pub fn egress_tunnel(vip: &Address, block: u8) -> Option<u16> {
 /// The flags of an interface in `DEVICES`.
 #[inline(always)]
 pub fn device_flags(ifindex: u32) -> u32 {
-    // SAFETY: one word, copied.
+    // SAFETY: the agent may change the entry meanwhile, but only one word is copied, and no reference is kept.
     unsafe { DEVICES.get(ifindex).map_or(0, |device| device.flags) }
 }
 
@@ -433,10 +434,12 @@ pub fn pinned_slot_or(client: Address, frontend: u32, hashed: Slot) -> Slot {
     }
 }
 
-/// The packed slot in `AFFINITIES`, or 0. Not inlined, to keep the key off the caller's stack.
+/// Returns the packed table slot to which session affinity has pinned a client, or 0 if there is none. The client's
+/// address is given in two halves. Not inlined, to keep the key off the caller's stack.
 #[inline(never)]
-fn lookup_affinity(high: u64, low: u64, frontend: u32) -> u32 {
-    let client = Client { address: Address::from_v6(octets([high, low])), frontend, pad: 0 };
+fn lookup_affinity(client_high: u64, client_low: u64, frontend: u32) -> u32 {
+    let client =
+        Client { address: Address::from_v6(octets([client_high, client_low])), frontend, pad: 0 };
     // SAFETY: one word, copied; the agent replaces an element as a whole.
     unsafe { AFFINITIES.get(client).map_or(0, |affinity| affinity.slot.to_bits()) }
 }
@@ -469,6 +472,7 @@ pub fn replicates_flows() -> bool {
 /// peer has no running agent.
 #[inline(always)]
 pub fn lacks_reports() -> bool {
+    // Reports are complete only if `REPLICATES` is set, and the flag for a peer without an agent is not.
     SETTINGS
         .get(0)
         .is_none_or(|settings| settings.flags & (REPLICATES | HAS_UNATTENDED_PEER) != REPLICATES)
@@ -477,6 +481,7 @@ pub fn lacks_reports() -> bool {
 /// Whether kube-proxy or a replacement serves the addresses of Services.
 #[inline(always)]
 pub fn has_service_proxy() -> bool {
+    // The agent sets this flag when there is such a proxy, which then also handles local UDP sockets.
     SETTINGS.get(0).is_some_and(|settings| settings.flags & SKIP_UDP_SOCKETS != 0)
 }
 
@@ -490,6 +495,7 @@ pub fn lacks_routes() -> bool {
 /// balanced.
 #[inline(always)]
 pub fn clear_filters() {
+    // Clear a few words per call. The verifier walks every loop iteration, but checks that global function only once.
     for part in 0..FILTERS * WORDS / WORDS_PER_PART {
         empty_part(part as u32);
     }
@@ -545,7 +551,8 @@ pub fn saved_fragment_key() -> Option<&'static FragmentKey> {
     FRAG_KEY.get_ptr(0).map(|kept| unsafe { &*kept })
 }
 
-/// Looks up the result recorded for a first fragment.
+/// Looks up how a packet's first fragment was handled: its verdict, and its addresses after rewriting. The packet's
+/// later fragments are treated the same.
 #[inline(always)]
 pub fn first_fragment_record(key: &FragmentKey) -> Option<Fate> {
     get_copy(&FRAGS_REF, key)
@@ -614,10 +621,11 @@ pub mod line {
         unsafe { &line.header }
     }
 
-    /// Reads a slot, by table-wide index, from the line that contains it.
+    /// Reads entry `index` of a Maglev table from the cache `line` that contains it. The index counts from the table's
+    /// first entry.
     #[inline(always)]
-    pub fn slot(line: &Line, slot: u32) -> Slot {
-        // SAFETY: as above.
-        unsafe { line.slots[(slot % SLOTS_PER_LINE) as usize] }
+    pub fn slot(line: &Line, index: u32) -> Slot {
+        // SAFETY: each field of the union consists of plain numbers that fill the line.
+        unsafe { line.slots[(index % SLOTS_PER_LINE) as usize] }
     }
 }
