@@ -185,7 +185,7 @@ impl Sessions {
         self.session_table().frontends.keys().copied().collect()
     }
 
-    /// Whether no port has session affinity.
+    /// Whether session affinity is unused, because no frontend has it.
     pub fn are_unused(&self) -> bool {
         self.session_table().frontends.is_empty()
     }
@@ -195,7 +195,7 @@ impl Sessions {
         let _ = self.0.flow_maps.set(flow_maps);
     }
 
-    /// Updates the affinity sessions: scans the eBPF flow maps for each client's latest backend, and expires old
+    /// Refreshes the affinity sessions: scans the eBPF flow maps for each client's latest backend, and expires old
     /// sessions. Does nothing until the flow maps have been set.
     pub fn look(&self) -> Result<(), SysError> {
         let Self(shared) = self;
@@ -209,8 +209,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Reads the flows of one `kind` to the frontends in `ports`, and records each flow's backend as its client's
-    /// affinity session. Flows that the client's known session supersedes are ignored.
+    /// Records the backend of each flow as its client's affinity session. Reads only the flows of one `kind` to the
+    /// frontends in `ports`. A flow is ignored if it would move a client away from a working backend.
     fn scan_flows(
         &self,
         flow_maps: &Records,
@@ -220,8 +220,7 @@ impl Sessions {
         let mut sessions = read_sessions(flow_maps, ports, kind)?;
         self.session_table().remove_superseded(&mut sessions);
 
-        // `note` stores the sessions. If their backends are on this host, it also queues them for the peers. The peers
-        // need no sessions from NAT flows, because they get those flows themselves.
+        // Store the sessions. Only those with a local backend are sent to the peers, which get the NAT flows anyway.
         let has_local_backends = kind == FlowKind::Local;
         self.note(sessions, has_local_backends);
         Ok(())
@@ -242,8 +241,8 @@ impl Sessions {
         }
 
         let mut sessions = Vec::new();
-        flow_maps.for_each_half_open_flow(|flow, server, seen| {
-            if let Some(session) = session_of_flow(flow, server, seen)
+        flow_maps.for_each_half_open_flow(|flow, server, timestamp| {
+            if let Some(session) = session_of_flow(flow, server, timestamp)
                 && ports.contains(&session.port)
             {
                 sessions.push(session);
@@ -253,14 +252,14 @@ impl Sessions {
         // The source of a single datagram may be forged, so only a limited number of new clients is admitted.
         self.session_table().limit_half_open_sessions(&mut sessions, clock::seconds());
 
-        // Store the sessions. Half-open flows lead to backends on this host.
+        // Store the sessions, and queue them for the peers, because half-open flows lead to backends on this host.
         let has_local_backends = true;
         self.note(sessions, has_local_backends);
         Ok(())
     }
 
-    /// Records the affinity session of one flow: its client, and its backend on this host. Returns false if no frontend
-    /// uses session affinity, or if `key` belongs to no flow with such a backend.
+    /// Stores the affinity session of the flow `key`, which leads to a backend on this host. Returns false if no
+    /// frontend uses session affinity, or if there is no such flow.
     pub fn follow_up(&self, key: &Key) -> bool {
         let Some(flow_maps) = self.0.flow_maps.get() else { return false };
         let is_affinity_unused = self.are_unused();
@@ -268,9 +267,9 @@ impl Sessions {
             return false;
         }
 
-        let local_flow = flow_maps.delivery(key);
-        let Ok(Some((flow, server, seen))) = local_flow else { return false };
-        let Some(session) = session_of_flow(&flow, server, seen) else { return false };
+        let flow_to_local_backend = flow_maps.delivery(key);
+        let Ok(Some((flow, server, started_at))) = flow_to_local_backend else { return false };
+        let Some(session) = session_of_flow(&flow, server, started_at) else { return false };
 
         // Store the session.
         let has_local_backend = true;
@@ -278,34 +277,35 @@ impl Sessions {
         true
     }
 
-    /// Records that clients have connected to backends, and wakes the waiting task if the eBPF map `AFFINITIES` needs
-    /// an update as a result. `is_local` is true if the backends are on this host.
-    pub fn note(&self, found: impl IntoIterator<Item = Session>, is_local: bool) {
+    /// Stores `sessions`, each a client's latest backend. Wakes the waiting task if the eBPF map `AFFINITIES` then
+    /// needs an update. `is_local` is true if the backends are on this host.
+    pub fn note(&self, sessions: impl IntoIterator<Item = Session>, is_local: bool) {
         let mut session_table = self.session_table();
-        let sessions = session_table.copy_to_sibling_ports(found);
-        let needs_map_update = session_table.record_sessions(sessions, is_local);
+        // Some Services must give a client the same Pod at every port, so their sessions are copied to those ports.
+        let with_copies = session_table.copy_to_sibling_ports(sessions);
+        let needs_map_update = session_table.record_sessions(with_copies, is_local);
         if needs_map_update {
             self.0.update_needed.notify_one();
         }
     }
 
-    /// Takes the sessions that have yet to be replicated.
+    /// Drains the queue of sessions that have yet to be sent to the peers.
     pub fn news(&self) -> Vec<Session> {
         std::mem::take(&mut self.session_table().unreplicated)
     }
 
-    /// The sessions whose backend is on this host.
+    /// Lists the affinity sessions whose backend is on this host.
     pub fn delivered(&self) -> Vec<Session> {
         let session_table = self.session_table();
-        let mut sessions = Vec::new();
+        let mut local_sessions = Vec::new();
         for (port, clients) in &session_table.frontends {
             for (client, last) in &clients.last_connections {
                 if last.is_local {
-                    sessions.push(last.to_session(*port, *client));
+                    local_sessions.push(last.to_session(*port, *client));
                 }
             }
         }
-        sessions
+        local_sessions
     }
 
     /// Removes timed-out sessions, and wakes the waiting task if their entries must leave the eBPF map `AFFINITIES`.
@@ -316,8 +316,7 @@ impl Sessions {
         }
     }
 
-    /// Waits until the eBPF map `AFFINITIES` needs an update. That map lists the clients that have "strayed" from the
-    /// Maglev table: their backend is not the one that the table would select.
+    /// Waits until the eBPF map `AFFINITIES` needs an update.
     pub async fn strayed(&self) {
         self.0.update_needed.notified().await;
     }
@@ -417,22 +416,24 @@ impl SessionTable {
         self.frontends.values().map(|clients| clients.last_connections.len()).sum()
     }
 
-    /// Stores each affinity session as its client's last connection, and evicts the oldest if there are too many. If
-    /// `is_local`, the backends are on this host, and the sessions that peers need are queued for replication.
+    /// Stores `sessions`, each a client's latest backend, and evicts the oldest if there are too many. If `is_local`,
+    /// the backends are on this host, and new or refreshed sessions are queued for the peers.
     ///
     /// Returns whether the eBPF map `AFFINITIES`, which overrides the Maglev table for single clients, needs an update.
     fn record_sessions(
         &mut self,
-        found: impl IntoIterator<Item = Session>,
+        sessions: impl IntoIterator<Item = Session>,
         is_local: bool,
     ) -> bool {
         let mut with_new_backend = BTreeMap::<TransportAddr, Vec<Session>>::new();
         let mut needs_map_update = false;
 
-        for session in found {
+        for session in sessions {
             let Some(clients) = self.frontends.get_mut(&session.port) else { continue };
             match clients.record(&session, is_local) {
+                // The session is outdated, or the peers know it already.
                 None | Some(Change::Unchanged) => continue,
+                // The backend is the same, but the peers need the new timestamp.
                 Some(Change::NeedsReplication) => {}
                 Some(Change::NewBackend) => {
                     with_new_backend.entry(session.port).or_default().push(session);
@@ -448,6 +449,7 @@ impl SessionTable {
                 needs_map_update = true;
             }
         }
+        // A client with a new backend needs a map entry if the Maglev table selects another one.
         needs_map_update |= self.mark_outdated_if_remapped(with_new_backend);
 
         // Without peers, the replication queue is never drained.
@@ -456,8 +458,9 @@ impl SessionTable {
         needs_map_update
     }
 
-    /// Marks a frontend's entries in the eBPF map `AFFINITIES` as outdated if its Maglev table would send the client of
-    /// one of these sessions to another backend. Such a client needs an entry. Returns whether any frontend was marked.
+    /// Schedules a rewrite of the `AFFINITIES` entries of each frontend that needs a new one. A client needs an entry
+    /// if the Maglev table selects another backend than the one in its session. Returns whether any rewrite was
+    /// scheduled.
     fn mark_outdated_if_remapped(
         &mut self,
         sessions_by_port: BTreeMap<TransportAddr, Vec<Session>>,
@@ -529,10 +532,10 @@ fn read_sessions(
     kind: FlowKind,
 ) -> Result<Vec<Session>, SysError> {
     let mut sessions = Vec::new();
-    let reads_local_flows = kind == FlowKind::Local;
+    let to_local_backends = kind == FlowKind::Local;
+    // Iterate over the flows to local backends, or else over the NAT flows.
 
-    // `visits` calls the closure for each local flow if its first argument is true, and for each NAT flow otherwise.
-    flow_maps.visits(reads_local_flows, |flow, server, timestamp| {
+    flow_maps.visits(to_local_backends, |flow, server, timestamp| {
         if let Some(session) = session_of_flow(flow, server, timestamp)
             && ports.contains(&session.port)
         {
@@ -542,12 +545,13 @@ fn read_sessions(
     Ok(sessions)
 }
 
-/// Builds the affinity session for a flow to `server` that began at the second `seen`. Returns `None` if the flow's
-/// protocol is not one that is balanced.
-fn session_of_flow(flow: &Flow, server: SocketAddr, seen: u32) -> Option<Session> {
+/// Builds the affinity session for a flow to `server`. `started_at` is in seconds since boot. Returns `None` unless the
+/// flow is TCP, UDP or SCTP.
+fn session_of_flow(flow: &Flow, server: SocketAddr, started_at: u32) -> Option<Session> {
     // Treat a flow without a start time as current.
-    let seen = if seen == 0 { clock::seconds() } else { seen };
-    Some(Session { port: flow.port()?, client: flow.client.ip(), server, seen })
+    let seen = if started_at == 0 { clock::seconds() } else { started_at };
+    let frontend = flow.port()?;
+    Some(Session { port: frontend, client: flow.client.ip(), server, seen })
 }
 
 impl LastConnection {
@@ -690,11 +694,10 @@ fn remapped_sessions(
             return None;
         }
 
-        // The host that the table selects may have older connections of this client. `with_history` sets the flag that
-        // makes the programs try other hosts for unknown connections. Its argument is a second flag, which would make
-        // them look on this host before they forward.
-        let looks_here_first = false;
-        Some((session, session_entry.with_history(looks_here_first)))
+        // The client may still have connections on the host that the table selects. A slot with a history makes the
+        // programs search other hosts for an unknown connection.
+        let may_have_local_connections = false;
+        Some((session, session_entry.with_history(may_have_local_connections)))
     })
 }
 
@@ -703,6 +706,7 @@ fn slots_of_serving_backends(table_spec: &TableSpec) -> HashMap<SocketAddr, Slot
     let mut slot_by_backend = HashMap::new();
     for entry in table_spec.entries().filter(|entry| entry.weight > 0 && !entry.is_down) {
         let server = SocketAddr::new(entry.address, entry.port);
+        // "Any node" means that the node index may have any size.
         slot_by_backend.insert(server, Slot::on_any_node(entry.backend, entry.node));
     }
     slot_by_backend

@@ -43,11 +43,14 @@ fn open(path: &Path) -> Result<MapData> {
 /// of another build.
 fn find_map_directory(instance: &str) -> Result<PathBuf> {
     let Some(pins) = Pins::of(instance).filter(|pins| pins.maps().exists()) else {
-        return Err(DryRunError::NotPinned(Pins::all().join(instance)).into());
+        let instance_directory = Pins::all().join(instance);
+        return Err(DryRunError::NotPinned(instance_directory).into());
     };
 
     let runs_other_programs = has_other_object(pins.maps(), &object::fingerprint());
-    ensure!(!runs_other_programs, "{}; use the agent's binary", DryRunError::Other);
+    // Dry runs fail for the same reasons, so their messages are reused.
+    let programs_differ = DryRunError::Other;
+    ensure!(!runs_other_programs, "{programs_differ}; use the agent's binary");
     Ok(pins.maps().clone())
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct TrafficReader {
     pub(super) frontends: CowMap<(TransportAddr, TableSize), u32>,
     pub(super) backends: CowMap<TransportAddr, u32>,
     /// By backend id.
-    pub(super) shared: Vec<bool>,
+    pub(super) is_backend_shared: Vec<bool>,
 }
 
 impl TrafficReader {
@@ -45,7 +45,7 @@ impl TrafficReader {
     /// Whether several frontends add to a backend's counters.
     pub(crate) fn is_shared(&self, backend: &TransportAddr) -> bool {
         let Some(id) = self.backends.get(backend) else { return false };
-        self.shared.get(*id as usize) == Some(&true)
+        self.is_backend_shared.get(*id as usize) == Some(&true)
     }
 }
 

@@ -29,7 +29,9 @@ pub(crate) struct Devices {
 impl Devices {
     /// Computes the contents of the maps that describe this host's interfaces to the programs.
     pub(crate) fn of(desired: &DataPlane) -> Self {
-        let mut contents = Self { mirror: desired.mirror.unwrap_or_default(), ..Self::default() };
+        // The source and target interface for mirroring frames. Both indices are 0 if nothing is mirrored.
+        let mirror = desired.mirror.unwrap_or_default();
+        let mut contents = Self { mirror, ..Self::default() };
         contents.add_uplinks(desired);
         contents.set_device_flags(desired);
         contents
@@ -79,6 +81,7 @@ impl Devices {
         let uplink_entry = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
         self.uplinks.insert(uplink.index, uplink_entry);
 
+        // If the uplink is itself a macvlan, its VIPs are reached at its MAC address.
         for vip in &uplink.macvlan_vips {
             self.vip_macs.insert(Address::from(*vip), uplink_entry);
         }
@@ -87,9 +90,9 @@ impl Devices {
             self.vip_macs.insert(Address::from(*vip), entry);
         }
 
-        // XDP runs on the ports, so they need the uplink's MAC address too. Even if the plan asks for TC,
-        // `keeps_native` may leave an earlier agent's native XDP program attached.
-        let may_use_xdp = uplink.xdp != XdpMode::Tc || uplink.keeps_native;
+        // XDP runs on the ports, so they need the uplink's MAC address too.
+        let may_keep_inherited_xdp = uplink.keeps_native;
+        let may_use_xdp = uplink.xdp != XdpMode::Tc || may_keep_inherited_xdp;
         for port in &uplink.ports {
             if may_use_xdp {
                 self.uplinks.insert(*port, uplink_entry);

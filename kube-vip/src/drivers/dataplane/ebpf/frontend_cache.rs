@@ -22,8 +22,8 @@ pub(crate) struct FrontendCache {
 }
 
 impl FrontendCache {
-    /// The initial state for maps inherited from a previous agent.
-    pub(crate) fn unknown() -> Self {
+    /// Creates the state for a cache that a previous agent has left, and whose contents are therefore unknown.
+    pub(crate) fn with_unknown_contents() -> Self {
         Self { is_unknown: true, ..Self::default() }
     }
 

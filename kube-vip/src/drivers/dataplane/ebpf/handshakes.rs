@@ -34,9 +34,13 @@ pub(crate) struct HandshakeCounters {
 }
 
 impl HandshakeCounters {
+    /// Opens the eBPF maps that count each backend's TCP handshakes, and the related maps of `programs`.
     pub(super) fn new(programs: &Ebpf, flows: Arc<FlowTables>) -> Result<Self, LoadError> {
+        // `RawMap::of` keeps the map's name for error messages.
         let counters = RawMap::of(owned_fd(programs, NAME)?, NAME)?;
+        // The frontends whose refused connections must not be tried with another backend.
         let no_retry = RawMap::of(owned_fd(programs, NO_RETRY)?, NO_RETRY)?;
+        // For each frontend, the last client to which this host had no route.
         let unrouted = RawMap::of(owned_fd(programs, UNROUTED)?, UNROUTED)?;
         Ok(Self { counters, backends: owned_fd(programs, "BACKENDS")?, no_retry, unrouted, flows })
     }
@@ -130,7 +134,8 @@ impl HandshakeCounters {
         }
     }
 
-    /// Samples a few clients that have a half-open flow of IP version `V` with one of `servers`.
+    /// Samples a few clients that have a half-open flow of IP version `V` with a backend. `servers` has the backend's
+    /// address and its frontend's, because a flow that netfilter translates is recorded under the latter.
     fn waiting_clients_in<V: Version>(&self, servers: [SocketAddr; 2]) -> BTreeSet<IpAddr> {
         const MAX_CLIENTS: usize = 8;
 
@@ -150,11 +155,12 @@ impl HandshakeCounters {
         clients
     }
 
-    /// Returns, for each frontend, the last client since the previous call to which this host had no route. The
-    /// programs send such a client's packets back to the VIP's owner, and note the client in `UNROUTED`.
+    /// Returns each frontend's latest unrouted client, if it has had one since the previous call. A client is unrouted
+    /// if this host has no route to it. The programs send its packets back to the VIP's owner, and note it in
+    /// `UNROUTED`.
     ///
-    /// A frontend's entry is removed only once the frontend `is_gone`, because the programs need the entry to keep
-    /// sending those open connections to the owner.
+    /// A frontend's entry is removed only once the frontend `is_gone`. Until then, the programs need it to keep sending
+    /// the open connections of such clients to the owner.
     pub(crate) fn take_unrouted_clients(
         &self,
         is_gone: impl Fn(&TransportAddr) -> bool,

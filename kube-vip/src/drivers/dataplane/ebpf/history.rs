@@ -25,14 +25,15 @@ pub(crate) struct PreviousTable {
 }
 
 impl PreviousTable {
-    /// A table without history, from the nodes of its slots.
-    pub(crate) fn of(nodes: &[u16]) -> Self {
-        let slots = nodes.iter().map(|&node| PreviousSlot { node, ..PreviousSlot::default() });
+    /// Creates a table whose slots have no previous hosts. `node_by_slot` has the index of each Maglev slot's host.
+    pub(crate) fn of(node_by_slot: &[u16]) -> Self {
+        let slots =
+            node_by_slot.iter().map(|&node| PreviousSlot { node, ..PreviousSlot::default() });
         Self { slots: slots.collect() }
     }
 
-    /// Parses the Maglev table that is being replaced from the elements of its kernel map; `None` if it does not have
-    /// `slot_count` slots. `node_of` gives the host of a slot.
+    /// Parses an installed Maglev table from `lines`, the elements of its kernel map. Returns `None` if it does not
+    /// have `slot_count` slots. `node_of` gives the host of a slot.
     ///
     /// Each element is a line of 32-bit words. Line 0 is the header, and the slots follow it, one per word. If any slot
     /// has a history of previous hosts, the header says at which line the histories begin, also one per word.
@@ -58,7 +59,8 @@ impl PreviousTable {
         if has_histories {
             let packed_histories = words_from(lines, first_history_line, slot_count)?;
             for (slot, packed) in slots.iter_mut().zip(packed_histories) {
-                slot.history = History::from(Past { nodes: packed.to_ne_bytes() });
+                let packed_history = Past { nodes: packed.to_ne_bytes() };
+                slot.history = History::from(packed_history);
             }
         }
         Some(Self { slots })
@@ -79,22 +81,24 @@ impl PreviousTable {
         Self { slots }
     }
 
-    /// Adapts this old Maglev table to a new one with another size or hash function, in which any flow may land in any
-    /// of the `new_slot_count` slots. All slots of the result are therefore equal, and name hosts from the whole old
-    /// table. Hosts are node indices, and `is_nat_hop` selects those that stand for NAT next hops.
+    /// Adapts this old Maglev table to a new size or hash function, so that its open flows are still found.
+    ///
+    /// A slot lists the hosts on which to search for its flows. After the change, any flow may land in any slot. So
+    /// each of the `new_slot_count` slots gets the same list, drawn from the whole old table. Hosts are node indices,
+    /// and `is_nat_hop` selects the indices that stand for NAT next hops.
     pub(crate) fn rehashed(&self, new_slot_count: u32, is_nat_hop: impl Fn(u16) -> bool) -> Self {
         let current_hosts = self.slots.iter().map(|slot| slot.node);
         let all_hosts = current_hosts.chain(self.previous_hosts());
 
-        // A slot has room for its own host and `DEPTH` previous ones. A host that does not fit is left out. Its flows
-        // are then found only through its reports, which it sends if flow replication is on.
+        // A slot has room for its own host and `DEPTH` previous ones. The flows of a host that does not fit are found
+        // only if it reports them to its peers (flow replication).
         let max_hosts = 1 + DEPTH;
         let mut hosts = Vec::new();
 
         // `was_here` marks a slot that may have flows on this host.
         let mut had_local_flows = self.slots.iter().any(|slot| slot.was_here);
         for host in all_hosts.filter(|host| *host != NO_HOST) {
-            // The flows through a NAT next hop are recorded on this host, like those to local backends.
+            // This host does the NAT for such a next hop, so it has the records of those flows itself.
             if host == THIS_NODE || is_nat_hop(host) {
                 had_local_flows = true;
             } else if hosts.len() < max_hosts && !hosts.contains(&host) {
@@ -155,6 +159,7 @@ impl PreviousTable {
     pub(crate) fn add_hosts(&mut self, new_nodes: &[u16], extra_hosts: &BTreeSet<u32>) {
         let others = extra_hosts.iter().map(|host| *host as u16).filter(|host| *host != THIS_NODE);
         for host in others.take(DEPTH) {
+            // `add_standbys` adds one given host to each such slot. Give it the same host for all of them.
             let host_for_every_slot = vec![host; new_nodes.len()];
             self.add_standbys(new_nodes, &host_for_every_slot);
         }
@@ -214,7 +219,8 @@ fn cache_index(old_slot: &PreviousSlot, new_slot: Slot) -> usize {
     (new_slot.backend() + hosts_hash) as usize % CACHE_SIZE
 }
 
-/// The first `count` words from the start of a line.
+/// Reads `count` consecutive `u32`s from a table's map elements (`lines`), beginning at the element `first_line`.
+/// Returns `None` if there are too few.
 fn words_from(lines: &[Words], first_line: u32, count: u32) -> Option<&[u32]> {
     let words = lines.get(first_line as usize..)?.as_flattened();
     words.get(..count as usize)

@@ -67,15 +67,16 @@ impl<K: Ord + Clone> Ids<K> {
         self.taken.get(key).copied()
     }
 
-    /// Returns the id of `key`, allocating one if needed.
+    /// Returns the id of `key`, allocating one if needed. `resource_name` names the kind of key in the error if all ids
+    /// are in use.
     pub(crate) fn get_or_take(
         &mut self,
         key: &K,
-        what: &'static str,
+        resource_name: &'static str,
     ) -> Result<u32, CapacityError> {
         match self.get(key) {
             Some(id) => Ok(id),
-            None => self.take(key.clone(), what),
+            None => self.take(key.clone(), resource_name),
         }
     }
 
@@ -99,11 +100,12 @@ impl<K: Ord + Clone> Ids<K> {
 
     /// Whether the id's counters may hold a previous key's values. That holds for an id that was released and allocated
     /// again, and for every id if the maps were inherited from a previous process. Clears the id's reuse flag.
-    pub(crate) fn take_reused(&mut self, id: u32) -> bool {
+    pub(crate) fn take_reuse_flag(&mut self, id: u32) -> bool {
         self.reused.remove(&id) || self.is_inherited
     }
 
-    /// Treats all ids as reused, because the maps come from a previous process.
+    /// Notes that the maps come from a previous process. Any id may then have old counters, so
+    /// [`take_reuse_flag`](Self::take_reuse_flag) tells the caller to clear them.
     pub(crate) fn mark_inherited(&mut self) {
         self.is_inherited = true;
     }

@@ -85,23 +85,24 @@ impl Interfaces {
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
         let wanted = wanted_interfaces(desired);
-        let wanted_bridge_ports = BridgePorts::wanted(desired);
+        let wanted_bridge_ports = BridgePorts::ports_needing_program(desired);
         let is_audit_due = !self.is_audited;
 
         self.detach_unwanted(&context, &wanted, &wanted_bridge_ports);
         self.update_interface_maps(context.object, desired)?;
 
-        self.fall_back_to_tc_if_xdp_is_harmful(desired);
+        // Use TC instead of XDP if XDP would conflict with Calico or turn off offloads.
+        self.update_tc_fallback(desired);
 
         // Decide whether interfaces other than uplinks get the load-balancing program too.
-        self.update_balancing_on_non_uplinks(&context, desired);
+        self.update_balancing_on_side_devices(&context, desired);
 
         self.bridge_ports.attach(&mut context, &wanted_bridge_ports, is_audit_due);
         self.attach_all(&mut context, desired, &wanted);
-        // If XDP has just failed on one interface, all of them must use TC.
+        // If XDP has just failed on one interface, move all to TC: XDP cannot reliably redirect to a TC interface.
         self.spread_tc_fallback(&mut context, desired, &wanted);
 
-        // Unpin an unused XDP program. Otherwise the next agent would load a new one only to replace it.
+        // Unpin an unused XDP program. The next agent would otherwise have to load a replacement for it.
         if is_audit_due
             && !self.uses_xdp()
             && let Some(pins) = context.pins
@@ -131,25 +132,27 @@ impl Interfaces {
         Ok(())
     }
 
-    /// Decides whether side devices get the load-balancing program. Those are the interfaces other than uplinks behind
-    /// which there may be clients.
-    fn update_balancing_on_non_uplinks(
+    /// Decides whether side devices get the load-balancing program. A side device is not an uplink, but clients may
+    /// send through it.
+    fn update_balancing_on_side_devices(
         &mut self,
         context: &AttachContext<'_>,
         desired: &DataPlane,
     ) {
+        // The uplinks must use TC, because bridges and most drivers would drop the NAT replies that XDP sends to them.
         self.balances_on_side_devices = context.has_frontends && self.uses_only_tc(desired);
     }
 
-    /// Attaches the programs to the `wanted` interfaces. The primary uplink, which is the interface of this node's own
-    /// IPv4 next hop in the plan, comes last. As soon as it answers the peers' probes, they forward packets to this
-    /// host on all links, so the others must be ready.
+    /// Attaches the programs to the `wanted` interfaces, and to the primary uplink last. Once the program on that
+    /// uplink answers the peers' probes, they forward packets to this host on all links. The other interfaces must be
+    /// ready by then.
     fn attach_all(
         &mut self,
         context: &mut AttachContext<'_>,
         desired: &DataPlane,
         wanted: &WantedInterfaces<'_>,
     ) {
+        // The plan describes each node by the next hop that reaches it. This node's entry names its primary uplink.
         let this_node = desired.nodes.values().find(|node| node.local);
         let own_ipv4_hop = this_node.and_then(|node| node.hop4.as_ref());
         let primary_index = own_ipv4_hop.map(|hop| hop.interface);
@@ -172,13 +175,14 @@ impl Interfaces {
         wanted: &WantedInterfaces<'_>,
     ) {
         if self.fallback.is_none()
-            && let Some(fallback) = self.find_fallback()
+            && let Some(failed_uplink) = self.find_fallback()
         {
-            self.fallback = Some(fallback);
+            self.fallback = Some(failed_uplink);
 
-            // With TC everywhere, interfaces other than uplinks may get the balancer too.
-            self.update_balancing_on_non_uplinks(context, desired);
-            // `attach` applies `self.fallback` to each interface's plan.
+            // Interfaces other than uplinks can run the balancer only if all uplinks use TC, which may have become
+            // true.
+            self.update_balancing_on_side_devices(context, desired);
+            // `attach` uses TC instead of XDP while `self.fallback` is set.
             for (name, (uplink, role)) in wanted {
                 self.attach(context, name, uplink, *role);
             }
@@ -222,7 +226,8 @@ impl Interfaces {
         })
     }
 
-    /// Makes the next [`apply`](Self::apply) reattach programs that another process has detached.
+    /// Requests an audit, without performing it: the next [`apply`](Self::apply) reattaches the programs that another
+    /// process has detached.
     pub(crate) fn audit(&mut self) {
         self.is_audited = false;
     }
@@ -259,7 +264,7 @@ impl Interfaces {
         wanted: &WantedInterfaces<'_>,
         bridge_ports: &BTreeSet<u32>,
     ) {
-        self.bridge_ports.retain(bridge_ports);
+        self.bridge_ports.detach_all_except(bridge_ports);
 
         let unwanted: Vec<_> = self
             .attachments
@@ -284,21 +289,21 @@ impl Interfaces {
         }
     }
 
-    /// Attaches the programs to an interface as its `planned` settings say, or refreshes its existing attachment. Logs
+    /// Attaches the programs to an interface with the `requested` settings, or refreshes its existing attachment. Logs
     /// any change.
     fn attach(
         &mut self,
         context: &mut AttachContext<'_>,
         name: &str,
-        planned: &Uplink,
+        requested: &Uplink,
         role: Role,
     ) {
-        let mut plan = self.with_tc_fallback(name, planned);
+        let mut plan = self.with_tc_fallback(name, requested);
 
-        // An interface that only carries replies may have clients behind it too, which makes it a "side device". It can
-        // run the balancer only while all uplinks use TC.
+        // A side device is not an uplink, but clients may send through it. Its balancer is usable only if there are
+        // frontends and no uplink uses XDP.
         if role == Role::Replies && is_side_device(&plan) {
-            self.remove_balancer_unless_usable(name, &mut plan, context.has_frontends);
+            self.disable_side_device_balancer_if_unusable(name, &mut plan, context.has_frontends);
         }
         let target = Target { pins: context.pins, tag: context.tag, name, ifindex: plan.index };
 
@@ -318,19 +323,24 @@ impl Interfaces {
         self.attachments.insert(name.to_owned(), attachment);
     }
 
-    /// Removes the load-balancing program from the `plan` of a side device, unless it can be used there. A side device
-    /// is no uplink, but may have clients behind it.
+    /// Disables the load-balancing program in the settings of a side device, unless it can be used there. A side device
+    /// is an interface through which clients may send, but not an uplink.
     ///
     /// If XDP is the obstacle, that is logged before the device is first attached.
-    fn remove_balancer_unless_usable(&self, name: &str, plan: &mut Uplink, has_frontends: bool) {
+    fn disable_side_device_balancer_if_unusable(
+        &self,
+        name: &str,
+        device_settings: &mut Uplink,
+        has_frontends: bool,
+    ) {
         // This is true if there are frontends and all uplinks use TC. XDP could not send NAT replies to a side device,
         // because bridges and most drivers drop such frames.
         if self.balances_on_side_devices {
             return;
         }
 
-        // This mode disables the load-balancing program at every hook, including TC.
-        plan.xdp = XdpMode::None;
+        let no_balancer = XdpMode::None;
+        device_settings.xdp = no_balancer;
         if has_frontends && !self.attachments.contains_key(name) {
             info!(
                 interface = name,
@@ -340,15 +350,16 @@ impl Interfaces {
         }
     }
 
-    /// Attaches an interface's programs again if its plan (`uplink`) has changed or a program is missing. During an
-    /// audit, the periodic check against the kernel, also repairs programs that another process has detached or
-    /// displaced.
+    /// Attaches an interface's programs again if its `planned` settings have changed or a program is missing.
+    ///
+    /// If an audit (the periodic check against the kernel) is due, also repairs the programs that another process has
+    /// detached or displaced.
     fn refresh(
         &self,
         attachment: &mut Attachment,
         object: &mut Object,
         target: &Target<'_>,
-        uplink: Uplink,
+        planned: Uplink,
     ) {
         let is_audit_due = !self.is_audited;
         let was_detached = is_audit_due && attachment.drop_detached_links(target);
@@ -359,10 +370,11 @@ impl Interfaces {
             );
         }
 
-        let last_attempt = attachment.tried;
-        let must_retry = !attachment.is_whole() && last_attempt.elapsed() >= RETRY_INTERVAL;
-        if was_detached || must_retry || attachment.uplink != uplink {
-            attachment.uplink = uplink;
+        let last_attempt_at = attachment.tried;
+        let has_all_programs = attachment.is_whole();
+        let must_retry = !has_all_programs && last_attempt_at.elapsed() >= RETRY_INTERVAL;
+        if was_detached || must_retry || attachment.uplink != planned {
+            attachment.uplink = planned;
             attachment.attach(object, target);
         } else if is_audit_due {
             // Move our TC programs back to the front, if another product has attached ahead of them.
@@ -370,19 +382,19 @@ impl Interfaces {
         }
     }
 
-    /// Sets `self.fallback`, which moves all uplinks from XDP to TC, if native XDP would do harm on one of them.
-    fn fall_back_to_tc_if_xdp_is_harmful(&mut self, desired: &DataPlane) {
+    /// Updates `self.fallback`, which moves all uplinks from XDP to TC. Clears it if it only existed because the host
+    /// had nothing to balance. Sets it if native XDP would do harm on an uplink.
+    fn update_tc_fallback(&mut self, desired: &DataPlane) {
         for (name, uplink) in &desired.uplinks {
-            // A host with nothing to balance uses TC, because XDP would gain nothing. That fallback ends for the whole
-            // host as soon as the plan allows XDP on any uplink.
+            // The planner chooses TC while there is nothing to balance. That is over once it allows XDP on any uplink.
             let is_fallback_for_idle_host =
                 self.fallback.as_ref().is_some_and(|fallback| fallback.reason == NOT_BALANCING);
             if is_fallback_for_idle_host && uplink.xdp == XdpMode::Auto {
                 self.fallback = None;
             }
 
-            // `keeps_native` means that an earlier agent's native XDP program would stay attached.
-            let may_use_xdp = uplink.xdp == XdpMode::Auto || uplink.keeps_native;
+            let may_keep_inherited_xdp = uplink.keeps_native;
+            let may_use_xdp = uplink.xdp == XdpMode::Auto || may_keep_inherited_xdp;
             if may_use_xdp
                 && self.fallback.is_none()
                 && let Some(reason) = self.reason_to_avoid_xdp(name, uplink)
@@ -410,11 +422,13 @@ impl Interfaces {
         }
     }
 
-    /// Returns an uplink's plan, adjusted if the host has fallen back from XDP to TC. The mode `auto` then becomes TC.
-    /// Any other mode stays, but loses the permission to keep an earlier agent's native XDP program attached.
+    /// Returns an uplink's plan, adjusted if the host has fallen back from XDP to TC. The mode `auto` then becomes TC,
+    /// and any other mode stays.
     fn with_tc_fallback(&self, name: &str, uplink: &Uplink) -> Uplink {
         let Some(fallback) = &self.fallback else { return uplink.clone() };
         if uplink.xdp != XdpMode::Auto {
+            // A plan for TC may let an earlier agent's XDP program stay attached. Forbid that, because XDP and TC
+            // cannot be mixed. A plan for `auto` never has this flag.
             return Uplink { keeps_native: false, ..uplink.clone() };
         }
 
@@ -422,6 +436,7 @@ impl Interfaces {
         let reason = if has_caused_fallback {
             fallback.reason.clone()
         } else {
+            // This builds a message that names the responsible uplink.
             shares_tc_with(&fallback.uplink)
         };
         Uplink { xdp: XdpMode::Tc, reason: Some(reason), ..uplink.clone() }
@@ -489,11 +504,11 @@ fn log_attachment(name: &str, attachment: &Attachment, role: Role) {
 
     // `reason` combines all problems. If it only explains why TC is used instead of XDP (`hook_reason`), nothing is
     // wrong.
-    let is_healthy =
+    let is_plain_tc_fallback =
         attachment.ingress == Ingress::Tc && attachment.reason == attachment.hook_reason;
     match &attachment.reason {
         None => info!(interface = name, ingress, egress, "attached eBPF programs"),
-        Some(reason) if is_healthy => {
+        Some(reason) if is_plain_tc_fallback => {
             info!(interface = name, ingress, egress, %reason, "attached eBPF programs");
         }
         Some(reason) => {

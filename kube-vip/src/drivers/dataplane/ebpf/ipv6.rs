@@ -37,16 +37,16 @@ pub struct Ipv6Upgrade {
 pub type Whole = Ipv6Upgrade;
 
 impl Ipv6Upgrade {
-    /// Returns whether IPv6 is needed (`ipv6`) but the loaded programs lack it. If so, starts loading programs with
-    /// IPv6, unless that is in progress or has failed recently.
-    pub fn is_pending(&mut self, driver: &Driver, ipv6: bool) -> bool {
-        let is_pending = driver.lacks(ipv6);
+    /// Starts loading programs with IPv6 if they are missing, unless that is in progress or has failed recently.
+    /// Returns whether they are missing: the plan `needs_ipv6`, but the loaded programs lack it.
+    pub fn is_pending(&mut self, driver: &Driver, needs_ipv6: bool) -> bool {
+        let is_missing = driver.lacks(needs_ipv6);
         self.end_retry_delay_if_due();
 
-        if is_pending && self.loading.is_none() && self.retry_at.is_none() {
-            self.loading = driver.reload(ipv6);
+        if is_missing && self.loading.is_none() && self.retry_at.is_none() {
+            self.loading = driver.reload(needs_ipv6);
         }
-        is_pending
+        is_missing
     }
 
     /// Allows another attempt to load the programs once the delay after a failure has passed. A changed memory limit
@@ -136,7 +136,8 @@ pub struct Loaded {
 }
 
 impl Loading {
-    /// Starts loading with the pinned maps, after growing the IPv6 flow tables.
+    /// Starts a background task that grows the flow tables to `limits`, and then loads the programs with IPv6. They
+    /// reuse the maps in `pins`.
     pub(crate) fn begin(hook: Hook, limits: Limits, pins: &Pins, tables: Arc<FlowTables>) -> Self {
         let maps = pins.maps().clone();
         let task_limits = limits.clone();

@@ -17,7 +17,7 @@ use super::preload::PreloadedPrograms;
 use super::sync::{Changes, MapSync, SyncError};
 use super::sys::MapInfo;
 use super::table_pins::TablePins;
-use super::takeover::{pin_layout, pinned_layout, read_layout, take_over};
+use super::takeover::{layout_of_pinned_maps, pin_layout, read_layout, take_over};
 use super::{verified, xdp_chain};
 use crate::config::Limits;
 use crate::instance::tag;
@@ -47,7 +47,7 @@ impl Kernel {
         hook: Hook,
         preloaded: Option<PreloadedPrograms>,
     ) -> Result<Self, LoadError> {
-        let mut pins = secure_pins(instance);
+        let mut pins = open_root_only_pins(instance);
 
         // `promote` moves the pins of preloaded programs into place. It discards them if they have other limits.
         let preloaded = match (preloaded, &pins) {
@@ -68,8 +68,8 @@ impl Kernel {
             None => prepare_pins(&mut pins, &limits, hook, tag)?,
         };
 
-        // The previous agent may have lacked the memory for the IPv6 programs. Failing to load them here would end its
-        // connections, so start without them if it did.
+        // If the previous agent ran without IPv6, start without it too. Memory may be too short for the IPv6 programs,
+        // and a failure to load here would end all open connections.
         if must_resume_without_ipv6(&inheritance, pins.as_ref()) {
             limits.ipv6 = false;
         }
@@ -89,6 +89,7 @@ impl Kernel {
 
         // To reset a connection, the programs redirect its segments to this port, on which nothing listens.
         let closed_port = reserve_closed_port();
+        // If the tables cannot be watched, this gives them their full size and records that in `limits`.
         let monitor = watch_flow_tables(&mut object, pins.as_ref(), &mut limits)?;
 
         let mut kernel = Self {
@@ -120,8 +121,9 @@ impl Kernel {
         self.map_sync.apply(&mut self.object.maps, &plan, closed_port)
     }
 
-    /// The time after which [`update_maps`](Self::update_maps) has work even if the plan is unchanged.
+    /// The time until [`update_maps`](Self::update_maps) must run again, even if the plan is unchanged.
     pub(crate) fn changes_in(&self) -> Option<Duration> {
+        // `retention` keeps parts of earlier plans, such as removed ports, in the maps for a while.
         let deadlines = [self.retention.next_deadline(), self.map_sync.next_deadline()];
         let earliest = deadlines.into_iter().flatten().min()?;
         Some(earliest.saturating_duration_since(Instant::now()))
@@ -156,7 +158,7 @@ enum Inheritance {
 }
 
 /// The instance's pins; `None` if bpffs is missing, or cannot be restricted to root.
-fn secure_pins(instance: &str) -> Option<Pins> {
+fn open_root_only_pins(instance: &str) -> Option<Pins> {
     let Some(pins) = Pins::of(instance) else {
         warn!("bpffs is not mounted at /sys/fs/bpf; the data plane stops when the agent exits");
         return None;
@@ -229,17 +231,19 @@ fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inherit
     }
 }
 
-/// Whether the programs must be loaded without IPv6 at first, because the maps are inherited from an agent that ran
-/// such programs. It may have lacked the memory to load those with IPv6, and a failure to load them at startup would
-/// end all connections.
+/// Whether to load the IPv4-only programs at first, because the maps are inherited from an agent that ran those.
+///
+/// That agent may have lacked the memory for the IPv6 programs. If loading failed at startup, all connections would
+/// end.
 fn must_resume_without_ipv6(inheritance: &Inheritance, pins: Option<&Pins>) -> bool {
     matches!(inheritance, Inheritance::Maps)
-        && pins.is_some_and(|pins| verified::has_ipv4_programs(pins.maps()))
+        && pins.is_some_and(|pins| verified::has_ipv4_only_programs(pins.maps()))
 }
 
 /// Pins a description of the new maps' fields, which a later version needs to convert their entries. Logs a failure.
 fn pin_layout_of_new_maps(pins: &Pins) {
-    if let Err(error) = pin_layout(pins, &pinned_layout(pins)) {
+    let layout = layout_of_pinned_maps(pins);
+    if let Err(error) = pin_layout(pins, &layout) {
         warn!(error = %chain(&error), "failed to pin the map layout; an upgrade will drop connections");
     }
 }
@@ -257,7 +261,7 @@ fn start_map_sync(
     if let Some(pins) = pins {
         pins.record_object(&fingerprint());
         object.pin_programs(limits, pins.maps());
-        map_sync.pin_tables(TablePins::create(pins));
+        map_sync.set_table_pins(TablePins::create(pins));
     }
     if !started_empty {
         info!("taking over the previous agent's data plane");
@@ -340,11 +344,12 @@ pub(crate) fn clear(instance: &str) {
 /// `old_directories` hold the pins of this instance's earlier programs. Other instances' calls to those are redirected
 /// to the new program.
 ///
-/// Does nothing if the kernel does not allow the program to make tail calls.
+/// Does nothing if the kernel does not allow the program to make tail calls, or if XDP is unused: the program is not
+/// loaded, and there is no old one to replace.
 pub(crate) fn publish_xdp_program(object: &mut Object, old_directories: &[PathBuf], pins: &Pins) {
     let has_old_program =
         old_directories.iter().any(|directory| directory.join(xdp_chain::PROGRAM).exists());
-    let is_needed = object.has_xdp() || has_old_program;
+    let is_needed = object.is_xdp_loaded() || has_old_program;
     if !object.has_tail_calls || !is_needed {
         return;
     }
@@ -388,8 +393,8 @@ fn can_reuse_maps(pins: &Pins, leftover: &Leftover, limits: &Limits) -> Result<b
     }))
 }
 
-/// The properties that the pinned map `name`, which has room for `pinned_size` entries, must have to be reused. They
-/// are those of this build's map, except that a flow table may have any size between its initial and its full one.
+/// Returns the properties that make the pinned map `name` reusable. They are those of this build's map, except that a
+/// flow table may have any size between its initial and its full one. `pinned_size` is the pinned map's `max_entries`.
 fn expected_map_info(
     template_maps: &TemplateMaps,
     name: &str,
@@ -402,6 +407,7 @@ fn expected_map_info(
     if let Some((group, spec)) = flow_table {
         let initial_size = info.max_entries;
         let full_size = sizes::full_size(group, spec, limits);
+        // Clamping leaves an acceptable size unchanged, so only then does the result match the pinned map.
         info.max_entries = pinned_size.max(initial_size).min(full_size);
     }
     Some(info)

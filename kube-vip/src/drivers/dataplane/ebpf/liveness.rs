@@ -26,15 +26,16 @@ pub struct RunningAgent {
     pub pid: Option<u32>,
 }
 
-/// Finds the instance's running agent, which shows in its regular updates of the pinned map `CLOCK`. Blocks for 2.5 s
-/// if one has just exited.
+/// Finds the instance's running agent, if it has one. A running agent regularly updates the pinned map `CLOCK`. Blocks
+/// for 2.5 s if the agent has just exited.
 pub fn living(instance: &str) -> Option<RunningAgent> {
     if !Pins::is_bpffs_mounted() {
         return None;
     }
 
     // The agent may be of another release, so search the instance's directories of all map layout versions.
-    let directories = entries(&Pins::all().join(instance));
+    let instance_directory = Pins::all().join(instance);
+    let directories = entries(&instance_directory);
     directories.iter().find_map(|directory| find_clock_writer(&directory.join("CLOCK")))
 }
 

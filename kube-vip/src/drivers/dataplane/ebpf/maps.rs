@@ -171,6 +171,8 @@ impl Maps {
             affinities: duplicate_fd("AFFINITIES")?,
             // The node indices that are too large for a Maglev slot.
             far_nodes: duplicate_fd("FAR_NODES")?,
+            // The shared storage of Maglev tables: an outer map, each frontend's position in it, and the template for
+            // its inner arrays.
             pool: duplicate_fd("POOL")?,
             pool_cells: duplicate_fd("POOL_CELLS")?,
             pool_chunk: duplicate_fd("POOL_CHUNK")?,
@@ -180,7 +182,7 @@ impl Maps {
                 backends: duplicate_typed(programs, "BACKEND_STATS")?,
             }),
             flow_tables,
-            // Each task later takes its handle out of the `Option`.
+            // Next-hop tracking later takes the first handle, and session affinity the second.
             records: [Some(for_next_hops), Some(for_affinity)],
             // The handles for replicating flows to other hosts.
             travels: Some(ReplicationMaps {
@@ -208,6 +210,7 @@ impl Maps {
             devices: take_typed(programs, "DEVICES")?,
             egress_tunnels: take_typed(programs, "EGRESS_TUNNELS")?,
             far_tunnels: take_typed(programs, "FAR_TUNNELS")?,
+            // The source and target interface for mirroring frames.
             mirror: take_typed(programs, "MIRROR")?,
             vip_macs: take_typed(programs, "VIP_MACS")?,
             settings: take_typed(programs, "SETTINGS")?,
@@ -224,8 +227,9 @@ impl Maps {
     /// Replaces the handles `flows4` and `flows6`, which refer to the initial flow tables, with handles to an unrelated
     /// empty map. Otherwise they would keep a large table allocated after it has been replaced by a smaller one.
     pub(super) fn release_flow_tables(&mut self) -> Result<(), MapError> {
+        let empty_map = &self.pool_chunk;
         for table in self.flows4.iter_mut().chain(&mut self.flows6) {
-            *table = MapData::from_fd(self.pool_chunk.try_clone()?)?;
+            *table = MapData::from_fd(empty_map.try_clone()?)?;
         }
         Ok(())
     }

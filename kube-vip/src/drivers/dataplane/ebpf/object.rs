@@ -32,7 +32,7 @@ static COMPRESSED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/programs.de
 
 pub(crate) const XDP: &str = "kube_vip_xdp";
 /// A small XDP program that needs the same kernel features as the balancer.
-const CHECK: &str = "kube_vip_check";
+const XDP_FEATURE_PROBE: &str = "kube_vip_check";
 pub(super) const TC: &str = "kube_vip_tc";
 pub(super) const EGRESS: &str = "kube_vip_egress";
 const BRIDGE_PORT: &str = "kube_vip_port";
@@ -124,10 +124,10 @@ impl Object {
         limits: &Limits,
         pins: Option<&PathBuf>,
     ) -> Result<Self, LoadError> {
-        match Self::load_object(&object()?, hook, limits, pins) {
-            // The kernel rejects a program for multi-buffer XDP (`xdp.frags`).
+        match Self::load_object(&embedded_elf()?, hook, limits, pins) {
+            // `Frames` means that the kernel lacks multi-buffer XDP (`xdp.frags`).
             Err(LoadError::Frames) => {
-                Self::load_object(&without_frags(&object()?), hook, limits, pins)
+                Self::load_object(&without_frags(&embedded_elf()?), hook, limits, pins)
             }
             result => result,
         }
@@ -135,7 +135,7 @@ impl Object {
 
     /// Like [`load`](Self::load), for kernels before 5.18, which lack multi-buffer XDP.
     pub fn load_without_frags(limits: &Limits, pins: Option<&PathBuf>) -> Result<Self, LoadError> {
-        Self::load_from(&without_frags(&object()?), limits, pins)
+        Self::load_from(&without_frags(&embedded_elf()?), limits, pins)
     }
 
     /// Like [`load`](Self::load), from another ELF object with the same programs and maps.
@@ -180,13 +180,12 @@ impl Object {
         if let Some(pins) = pins {
             set_map_pin_paths(&mut loader, pins);
         }
-        let mut programs = loader.load(&for_ip_versions(object, has_ipv6))?;
+        let mut programs = loader.load(&strip_unused_ipv6(object, has_ipv6))?;
 
-        // If a previous agent of this build has pinned its programs, use those and skip the verifier. Moving a TC
-        // program to the front of its hook later needs a fresh copy, which cannot be loaded from a pin. So keep the
-        // unloaded originals too.
+        // Skip the verifier by swapping in the programs that a previous agent of this build has pinned. Keep the
+        // originals, because reordering a TC hook needs a fresh copy, which cannot be loaded from a pin.
         let unloaded_originals = match pins {
-            Some(pins) => verified::reuse(&mut programs, hook, variant, pins),
+            Some(pins) => verified::swap_in_pinned(&mut programs, hook, variant, pins),
             None => Originals::new(),
         };
 
@@ -222,7 +221,7 @@ impl Object {
         Ok(program)
     }
 
-    pub(crate) fn has_xdp(&self) -> bool {
+    pub(crate) fn is_xdp_loaded(&self) -> bool {
         self.programs.program(XDP).is_some_and(|program| program.fd().is_ok())
     }
 
@@ -335,10 +334,12 @@ struct StartupPrograms<'a> {
 }
 
 impl<'a> StartupPrograms<'a> {
-    /// Borrows the egress program, and the load-balancing program for `hook`. For TC, that comes with a small XDP
-    /// program, which checks the kernel features that load balancing at XDP would need.
-    fn find(programs: &'a mut Ebpf, hook: Hook) -> Result<Self, LoadError> {
-        let xdp_name = if hook == Hook::Xdp { XDP } else { CHECK };
+    /// Borrows the programs that are loaded at startup: the egress program, and the load-balancing program for `hook`.
+    ///
+    /// If `hook` is TC, a small probe takes the place of the XDP program. Loading it shows which XDP features the
+    /// kernel has.
+    fn borrow_from(programs: &'a mut Ebpf, hook: Hook) -> Result<Self, LoadError> {
+        let xdp_name = if hook == Hook::Xdp { XDP } else { XDP_FEATURE_PROBE };
 
         // Only this iterator can borrow several programs mutably at once.
         let mut xdp = None;
@@ -367,7 +368,7 @@ impl<'a> StartupPrograms<'a> {
 /// Loads the ingress programs for `hook` and the egress program into the kernel. The egress program is loaded in
 /// another thread, so that the verifier checks it in parallel.
 fn load_ingress_and_egress(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
-    let StartupPrograms { xdp, tc_ingress, egress } = StartupPrograms::find(programs, hook)?;
+    let StartupPrograms { xdp, tc_ingress, egress } = StartupPrograms::borrow_from(programs, hook)?;
 
     thread::scope(|scope| {
         let egress_thread = scope.spawn(|| load_tc(EGRESS, egress));
@@ -421,8 +422,8 @@ pub(crate) fn load_xdp_alone(
     has_ipv6: bool,
 ) -> Result<Ebpf, LoadError> {
     set_flag(loader, "HAS_IPV6", has_ipv6);
-    let object = without_frags(&object()?);
-    let mut programs = loader.load(&for_ip_versions(&object, has_ipv6))?;
+    let object = without_frags(&embedded_elf()?);
+    let mut programs = loader.load(&strip_unused_ipv6(&object, has_ipv6))?;
 
     FlowTables::new(&programs, &Limits::default(), None)?.install()?;
     let program = xdp(&mut programs)?;
@@ -431,7 +432,7 @@ pub(crate) fn load_xdp_alone(
 }
 
 /// The object as it is for both IP versions, or else without its IPv6 stages.
-fn for_ip_versions(object: &[u8], has_ipv6: bool) -> Cow<'_, [u8]> {
+fn strip_unused_ipv6(object: &[u8], has_ipv6: bool) -> Cow<'_, [u8]> {
     if has_ipv6 {
         return Cow::Borrowed(object);
     }
@@ -461,7 +462,7 @@ pub(super) fn embedded() -> Vec<u8> {
 
 /// The embedded ELF object with the eBPF programs. For a kernel without BTF, its context parameters get the BTF tags
 /// that the verifier then needs.
-fn object() -> Result<Vec<u8>, LoadError> {
+fn embedded_elf() -> Result<Vec<u8>, LoadError> {
     let object = embedded();
     if object.is_empty() {
         return Err(LoadError::Empty);
@@ -534,7 +535,7 @@ impl TemplateMaps {
         for name in sizes.keys() {
             loader.map_max_entries(name, 1);
         }
-        Ok(Self { maps: loader.load(&object()?)?, sizes })
+        Ok(Self { maps: loader.load(&embedded_elf()?)?, sizes })
     }
 
     /// The map's properties at its configured size.
@@ -549,17 +550,17 @@ impl TemplateMaps {
     }
 }
 
-/// Converts aya's error for the program `name` to a [`LoadError`] of one line, which tells a kernel without BTF and
-/// missing privileges from other rejections. The full verifier log goes to the debug log.
+/// Converts aya's error for the program `name` to a one-line [`LoadError`]. Missing kernel BTF and missing privileges
+/// each get an error of their own. The full verifier log goes to the debug log.
 pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError {
     let ProgramError::LoadError { io_error, verifier_log } = error else {
-        return LoadError::Program { name, said: error.to_string() };
+        let message = error.to_string();
+        return LoadError::Program { name, said: message };
     };
 
     let log = verifier_log.to_string();
     debug!(program = name, %log, "verification failed");
-    // If `are_needed` is true, the programs were given `arg:ctx` tags, which replace the kernel's BTF. So missing BTF
-    // is the cause only if it is false.
+    // Missing kernel BTF is the cause only if the programs have no `arg:ctx` tags, which make up for it.
     if log.contains(NO_BTF) && !context_tags::are_needed() {
         return LoadError::NoBtf(name);
     }
@@ -629,7 +630,7 @@ mod tests {
 
     /// The instructions that the verifier gets for a program.
     fn linked_instructions(name: &str, has_ipv6: bool) -> usize {
-        let mut object = aya_obj::Object::parse(&for_ip_versions(&embedded(), has_ipv6)).unwrap();
+        let mut object = aya_obj::Object::parse(&strip_unused_ipv6(&embedded(), has_ipv6)).unwrap();
         let sections: HashSet<usize> =
             object.functions.keys().map(|(section, _)| *section).collect();
         object.relocate_calls(&sections).unwrap();

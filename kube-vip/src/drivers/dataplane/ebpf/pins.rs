@@ -177,9 +177,12 @@ impl Pins {
         versions.flat_map(|version| entry_numbers(&version, QDISC_MARKER)).collect()
     }
 
-    /// Records that the interface has one of our clsact filters.
+    /// Records that the interface has one of our clsact filters, so that a later agent can remove it. The marker is an
+    /// empty directory, because bpffs has no regular files.
     pub(crate) fn record_filter(&self, ifindex: u32) {
-        let _ = std::fs::create_dir(self.link(FILTER_MARKER, ifindex));
+        let marker = self.link(FILTER_MARKER, ifindex);
+        // The marker may exist already.
+        let _ = std::fs::create_dir(marker);
     }
 
     /// The indices of the interfaces on which this instance has had clsact filters. Each has a marker
@@ -190,7 +193,9 @@ impl Pins {
         directories.iter().flat_map(|directory| entry_numbers(directory, FILTER_MARKER)).collect()
     }
 
-    /// Records which programs run, for [`has_other_object`].
+    /// Records which build's programs run, for [`has_other_object`]. The record is a directory named after their
+    /// `fingerprint`, because bpffs has no regular files. It replaces any earlier one. A failure is ignored: a missing
+    /// record counts as a match.
     pub(crate) fn record_object(&self, fingerprint: &str) {
         let _ = remove_tree(&self.map_directory.join(OBJECT));
         let _ = std::fs::create_dir_all(object_directory(&self.map_directory, fingerprint));
@@ -291,8 +296,8 @@ impl Pins {
         Ok(staging)
     }
 
-    /// Removes all pins in this version's directory.
-    pub(crate) fn empty(&self) -> io::Result<()> {
+    /// Deletes all pins in this data plane's map directory, and recreates that directory.
+    pub(crate) fn clear_map_directory(&self) -> io::Result<()> {
         remove_tree(&self.map_directory)?;
         self.create()
     }
@@ -379,16 +384,16 @@ impl Pins {
         }
     }
 
-    /// Removes the pins by name, for when no file descriptor is left to list the directory. Returns `error`, the
-    /// failure of that listing, only if the instance's directory remains.
-    fn remove_known_pins(&self, error: io::Error) -> io::Result<()> {
+    /// Removes the pins by their known names, which needs no file descriptor. This is the fallback after listing the
+    /// directory has failed with `listing_error`. Returns that error if the instance's directory still remains.
+    fn remove_known_pins(&self, listing_error: io::Error) -> io::Result<()> {
         for name in maps::names().chain([capture::PIN]) {
             let _ = std::fs::remove_file(self.map_directory.join(name));
         }
         let _ = std::fs::remove_dir(&self.map_directory);
 
         match std::fs::remove_dir(&self.instance_directory) {
-            Err(_) if self.instance_directory.exists() => Err(error),
+            Err(_) if self.instance_directory.exists() => Err(listing_error),
             _ => Ok(()),
         }
     }

@@ -64,7 +64,7 @@ impl PreloadTask {
         let task = spawn_blocking(move || {
             // The previous load uses the same directory, so it must end first.
             drop(runtime.block_on(previous));
-            if let Err(error) = task_pins.empty() {
+            if let Err(error) = task_pins.clear_map_directory() {
                 debug!(%error, "failed to preload the programs");
                 return None;
             }
@@ -95,12 +95,14 @@ fn load(hook: Hook, limits: &Limits, pins: &Pins) -> Option<Object> {
 }
 
 impl PreloadedPrograms {
-    /// Moves the pins into place and returns the programs, if they were loaded with these limits.
-    pub(crate) fn promote(self, pins: &Pins, limits: &Limits) -> Option<Object> {
+    /// Moves the pinned maps from the staging directory to `final_pins`, and returns the programs. Returns `None` if
+    /// they were loaded with other `limits`, or if the move fails.
+    pub(crate) fn promote(self, final_pins: &Pins, limits: &Limits) -> Option<Object> {
         if self.limits != *limits {
             return None;
         }
-        rename(self.pins.maps(), pins.maps()).ok()?;
+        let staging_directory = self.pins.maps();
+        rename(staging_directory, final_pins.maps()).ok()?;
         Some(self.object)
     }
 }

@@ -109,8 +109,10 @@ impl MapSnapshot {
         self.vips.values().any(|vip| self.remote_owner(vip) == Some(host))
     }
 
+    /// The VIP's owner, if that is another host. An entry for a host's own fixed address is no real VIP, and has none.
     fn remote_owner(&self, vip: &Vip) -> Option<Symbol> {
-        vip.owner.filter(|owner| !vip.host_address && Some(*owner) != self.local)
+        let is_host_address = vip.host_address;
+        vip.owner.filter(|owner| !is_host_address && Some(*owner) != self.local)
     }
 
     /// Whether this host owns a VIP.
@@ -147,13 +149,16 @@ impl MapSnapshot {
     /// on each link. The one on the VIP's link is preferred, because the peer's reverse path filter would reject the
     /// packets on another.
     pub(crate) fn path_to(&self, peer: &str, vip: IpAddr) -> Option<u32> {
-        let default_path = *self.nodes.get(peer)?;
+        let default_path_by_peer = &self.nodes;
+        let peer_by_path = &self.names;
+
+        let default_path = *default_path_by_peer.get(peer)?;
         let Some((vip_interface, _mac)) = self.uplink_of(vip) else { return Some(default_path) };
         if self.leaves_through(default_path, vip_interface, vip) {
             return Some(default_path);
         }
 
-        for (&path, peer_of_path) in &self.names {
+        for (&path, peer_of_path) in peer_by_path {
             let path = u32::from(path);
             if peer_of_path.as_str() == peer && self.leaves_through(path, vip_interface, vip) {
                 return Some(path);
@@ -167,12 +172,15 @@ impl MapSnapshot {
         self.next_hop(path as u16, vip).is_some_and(|link| link.interface == ifindex)
     }
 
-    /// The name of the peer for each index into the map `NODES`. This merges two lists that overlap: `names` also
-    /// covers alternate paths to peers, but only indices below 255, and `nodes` has each peer's main index, however
-    /// large.
+    /// Returns the name of the peer for each index into the map `NODES`.
     pub(crate) fn all_names(&self) -> BTreeMap<u16, Symbol> {
-        let low_indices = self.names.iter().map(|(node, name)| (u16::from(*node), *name));
-        let main_indices = self.nodes.iter().map(|(name, node)| (*node as u16, name.into()));
+        // This includes the alternate paths to peers, but only the indices below 255.
+        let name_by_index = &self.names;
+        // This has each peer's main index, however large.
+        let index_by_name = &self.nodes;
+
+        let low_indices = name_by_index.iter().map(|(node, name)| (u16::from(*node), *name));
+        let main_indices = index_by_name.iter().map(|(name, node)| (*node as u16, name.into()));
         low_indices.chain(main_indices).collect()
     }
 
@@ -182,6 +190,8 @@ impl MapSnapshot {
         if node == THIS_NODE as u8 {
             return None;
         }
-        self.names.get(&node).copied().or_else(|| self.owner(&vip.ip()))
+        // Only peers have a name. A backend without an agent is reached by NAT, which the VIP's owner does.
+        let peer = self.names.get(&node).copied();
+        peer.or_else(|| self.owner(&vip.ip()))
     }
 }

@@ -63,10 +63,11 @@ impl TablePins {
         true
     }
 
-    /// Renames the temporary pin over that of the previous table.
-    pub(crate) fn commit_temporary_pin(&self, id: u32) {
-        let Some(temporary_pin) = self.temporary_path(id) else { return };
-        let Some(path) = self.table_path(id) else { return };
+    /// Gives a frontend's new Maglev table its final pin, by renaming the temporary one. That replaces the old table's
+    /// pin.
+    pub(crate) fn commit_temporary_pin(&self, frontend_id: u32) {
+        let Some(temporary_pin) = self.temporary_path(frontend_id) else { return };
+        let Some(path) = self.table_path(frontend_id) else { return };
         if let Err(error) = std::fs::rename(&temporary_pin, path) {
             warn!(path = %temporary_pin.display(), %error, "failed to pin a Maglev table");
         }
@@ -108,9 +109,10 @@ impl TablePins {
         Some(self.directory.as_ref()?.join(format!("{id}-new")))
     }
 
-    /// Opens the Maglev table of frontend `id` that is the kernel's map `map_id`, through its final or temporary pin.
-    pub(crate) fn get(&self, id: u32, map_id: u32) -> Option<OwnedFd> {
-        for path in [self.table_path(id)?, self.temporary_path(id)?] {
+    /// Opens a frontend's Maglev table through its final or its temporary pin, whichever refers to the kernel's map
+    /// `map_id`.
+    pub(crate) fn get(&self, frontend_id: u32, map_id: u32) -> Option<OwnedFd> {
+        for path in [self.table_path(frontend_id)?, self.temporary_path(frontend_id)?] {
             let Ok(table) = sys::open_pinned(&path) else { continue };
             if map_info(table.as_fd(), "a pinned table").is_ok_and(|info| info.id == map_id) {
                 return Some(table);

@@ -117,11 +117,12 @@ impl TablePool {
             return Ok(());
         }
 
-        // Running programs may still look for the standalone maps, so wait until they have finished. The kernel waits
-        // for them in every write to an array of maps. Installing the pool's last array again serves as that write.
+        // Wait for the running programs, which may still look for the standalone maps. Every write to an array of maps
+        // waits for them, so write the pool's last chunk (array of tables) again.
         let last_chunk = self.chunks.len() - 1;
         self.install_chunks_and_wait_for_programs(maps, last_chunk)?;
 
+        // `TABLES_SIZED` is the array of standalone table maps, indexed by frontend id.
         let standalone_tables = maps.tables_sized.fd().as_fd();
         sys::remove_batch(standalone_tables, "TABLES_SIZED", frontend_ids)?;
         for id in frontend_ids {
@@ -141,18 +142,17 @@ impl TablePool {
 
     /// Ensures that the pool has this many free `cells`. A cell holds one Maglev table, and a chunk is an array of
     /// cells.
-    ///
-    /// The cells in `pending_free` are unused, but are either new or may still be read by a running program. Writing
-    /// chunks to the outer map `POOL` waits for all running programs, and so makes those cells free.
     fn reserve(&mut self, maps: &Maps, pins: &TablePins, cells: usize) -> Result<(), SysError> {
         if self.free.len() >= cells {
             return Ok(());
         }
 
+        // Cells in `pending_free` cannot be used yet: their chunk is not installed, or a program may still read them.
         while self.free.len() + self.pending_free.len() < cells + SPARE_CELLS {
             self.add_chunk(pins)?;
         }
 
+        // Installing chunks also waits for the running programs, and then moves all those cells to `free`.
         let first_to_write = self.first_chunk_to_write(maps)?;
         self.install_chunks_and_wait_for_programs(maps, first_to_write)
     }
@@ -171,9 +171,11 @@ impl TablePool {
         Ok(())
     }
 
-    /// The index from which the pool's arrays (chunks) must be written to the outer map `POOL`. The chunks that it
-    /// lacks are at the end. The last one is always included, because the write itself is needed: it makes the kernel
-    /// wait for running programs.
+    /// Returns the index of the first chunk (array of tables) to write to the outer map `POOL`. Chunks are installed in
+    /// order, so only the newest can be missing there.
+    ///
+    /// The last chunk is always written. The write makes the kernel wait for the running programs, which may still read
+    /// cells that are about to be reused.
     fn first_chunk_to_write(&self, maps: &Maps) -> Result<usize, SysError> {
         let mut first = self.chunks.len() - 1;
         while first > 0 {

@@ -28,8 +28,8 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// The packed value of a table slot that selects this backend. Unlike `Slot::new`, `Slot::on_any_node` also accepts
-    /// a node index that is too large for the slot's one byte.
+    /// The packed value of a table slot that selects this backend. A slot has one byte for the node index. A larger
+    /// index is replaced by a marker, which sends the programs to the map `FAR_NODES`.
     fn slot_value(&self) -> Slot {
         Slot::on_any_node(self.backend, self.node)
     }
@@ -95,16 +95,18 @@ impl TableSpec {
     /// Collects the inputs of a Maglev table. Each of `entries` is split in two: its address and weight go into
     /// `backends`, and its map indices and health into `targets`.
     ///
-    /// If `known` equals the resulting `backends`, it is shared instead of copied. That saves memory with thousands of
-    /// tables.
+    /// `shareable_backends` is an existing list. If it equals the resulting `backends`, it is shared instead of copied.
+    /// That saves memory with thousands of tables.
     pub(crate) fn new(
         size: TableSize,
         seed: u64,
         entries: &[Entry],
-        known: Option<&Arc<[Backend]>>,
+        shareable_backends: Option<&Arc<[Backend]>>,
     ) -> Self {
-        let backends = match known {
-            Some(known) if has_same_backends(known, entries) => Arc::clone(known),
+        let backends = match shareable_backends {
+            Some(shareable_backends) if has_same_backends(shareable_backends, entries) => {
+                Arc::clone(shareable_backends)
+            }
             _ => entries.iter().copied().map(Entry::to_backend).collect(),
         };
         let targets = entries.iter().map(Entry::target).collect();
@@ -202,12 +204,14 @@ impl TableSpec {
     /// host is absent. Returns `None` if this host has no backend in the table.
     pub(crate) fn without_this_host(&self) -> Option<Self> {
         let entries: Vec<_> = self.entries().filter(|entry| entry.node != THIS_NODE).collect();
-        let has_local_backend = entries.len() < self.targets.len();
+        let backend_count = self.targets.len();
+        let has_local_backend = entries.len() < backend_count;
         if !has_local_backend {
             return None;
         }
 
-        let others = Self::new(self.size, self.seed, &entries, None);
+        let shareable_backends = None;
+        let others = Self::new(self.size, self.seed, &entries, shareable_backends);
         Some(Self { ignores_ports: self.ignores_ports, ..others })
     }
 }

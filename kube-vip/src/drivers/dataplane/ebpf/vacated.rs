@@ -57,7 +57,10 @@ fn uplink_subnets<'a>(desired: &DataPlane, links: &'a BTreeMap<String, Link>) ->
 
 /// Whether the kernel answers ARP on an interface only for that interface's addresses.
 fn has_strict_arp(interface: &str) -> bool {
-    matches!(arp_ignore("all").max(arp_ignore(interface)), Some(1 | 2))
+    // The kernel uses the higher of the global and the interface's `arp_ignore`. With 1 or 2, it answers only for the
+    // addresses of the receiving interface.
+    let effective_arp_ignore = arp_ignore("all").max(arp_ignore(interface));
+    matches!(effective_arp_ignore, Some(1 | 2))
 }
 
 fn arp_ignore(interface: &str) -> Option<u8> {

@@ -45,7 +45,7 @@ impl Variant {
 }
 
 /// Whether a previous agent, of any build, has pinned programs without IPv6 beside the maps in `maps`.
-pub(super) fn has_ipv4_programs(maps: &Path) -> bool {
+pub(super) fn has_ipv4_only_programs(maps: &Path) -> bool {
     // Each build has a directory, with a subdirectory for the variant of the programs that it has loaded.
     for build in object_directories(maps) {
         for variant in entries(&build) {
@@ -63,7 +63,12 @@ pub(super) type Originals = BTreeMap<&'static str, Program>;
 
 /// Replaces the unloaded ingress (for `hook`) and egress programs with the copies that a previous agent of this build
 /// has pinned, which skips the verifier. Returns the replaced programs. One without a pin stays as it is.
-pub(super) fn reuse(programs: &mut Ebpf, hook: Hook, variant: Variant, maps: &Path) -> Originals {
+pub(super) fn swap_in_pinned(
+    programs: &mut Ebpf,
+    hook: Hook,
+    variant: Variant,
+    maps: &Path,
+) -> Originals {
     let mut originals = Originals::new();
     let Some(directory) = variant.directory(maps) else { return originals };
 

@@ -65,9 +65,10 @@ impl Member {
         Some(Self { map_directory: directory.to_owned(), program, id, next })
     }
 
-    /// The id of the next program on an interface.
+    /// The id of the XDP program that this instance's program tail-calls on an interface, if any.
     fn next_program(&self, ifindex: u32) -> Option<u32> {
-        sys::lookup(self.next.as_fd(), NEXT, &ifindex).ok().flatten()
+        let tail_call_map = self.next.as_fd();
+        sys::lookup(tail_call_map, NEXT, &ifindex).ok().flatten()
     }
 
     /// Sets the XDP program that this instance's program tail-calls on an interface. `None` makes it the last in the
@@ -81,8 +82,8 @@ impl Member {
         }
     }
 
-    /// The links that attach its program to an interface; there is one at most.
-    fn links(&self, ifindex: u32) -> impl Iterator<Item = PathBuf> {
+    /// The paths of the pinned BPF links that attach this instance's XDP program to an interface. There is at most one.
+    fn link_pins(&self, ifindex: u32) -> impl Iterator<Item = PathBuf> {
         link_paths(&self.map_directory, ifindex).filter(|link| link.exists())
     }
 
@@ -129,7 +130,7 @@ impl Member {
     /// then runs first. Removes the link if there is no next instance, or if it is detached. Only the first instance in
     /// a chain has a link.
     fn hand_over_link(&self, members: &[Self], ifindex: u32) -> Result<(), ChainError> {
-        for link in self.links(ifindex) {
+        for link in self.link_pins(ifindex) {
             if let Some(successor) = self.successor(members, ifindex)
                 && let Some(name) = link.file_name()
                 && !pins::is_detached(&link)
@@ -228,7 +229,7 @@ impl ChainPosition {
     pub(crate) fn join(&self) -> Result<Option<&'static str>, ChainError> {
         let _lock = lock()?;
         let members = members();
-        let Some(own) = self.member(&members) else { return Ok(None) };
+        let Some(own) = self.find_own_member(&members) else { return Ok(None) };
         let Some((first, hook)) = find_chain_head(&members, self.ifindex, own) else {
             return Ok(None);
         };
@@ -245,38 +246,40 @@ impl ChainPosition {
         Ok(Some(hook))
     }
 
-    fn member<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
+    fn find_own_member<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
         members.iter().find(|member| member.map_directory == self.map_directory)
     }
 
-    /// Whether the interface's frames reach this instance's XDP program. They do if the instance has a link that is
-    /// still attached, or if another instance's program tail-calls it.
+    /// Whether the interface's frames reach this instance's XDP program. They do if the instance has a pinned BPF link
+    /// that is still attached, or if another instance's program tail-calls it.
     pub(crate) fn receives_frames(&self) -> bool {
         // Take the lock, because another instance may be midway through leaving the chain.
         let Ok(_lock) = lock() else { return false };
-        // An instance that was first in the chain passes its link on when it leaves, so this one may have a link now.
+        // Even an instance that began without a BPF link may have one, handed over by an instance that has left.
         if let Some(link) = link_paths(&self.map_directory, self.ifindex).find(|link| link.exists())
         {
             return !pins::is_detached(&link);
         }
 
         let members = members();
-        let Some(own) = self.member(&members) else { return false };
+        let Some(own) = self.find_own_member(&members) else { return false };
         // On a bond, the programs run on each port, and each port has its own chain.
         let is_chained = |ifindex| members.iter().any(|member| member.precedes(own, ifindex));
         interface_and_bond_ports(self.ifindex).into_iter().all(is_chained)
     }
 
-    /// Leaves the chain, and hands the position to the next instance, if any.
+    /// Takes this instance's XDP program out of the interface's chain of tail calls. If it was first, the next instance
+    /// gets the interface's XDP hook.
     pub(crate) fn leave(&self) -> Result<(), ChainError> {
         let _lock = lock()?;
-        self.leave_among(&members())
+        let all_instances = members();
+        self.leave_among(&all_instances)
     }
 
     /// Takes this instance out of the chain of XDP programs on its interface. `members` lists all instances with a
     /// pinned program. The caller holds the lock.
     fn leave_among(&self, members: &[Member]) -> Result<(), ChainError> {
-        let Some(own) = self.member(members) else {
+        let Some(own) = self.find_own_member(members) else {
             // Without a pinned program, this instance is in no chain, so it only has to remove its link.
             for link in link_paths(&self.map_directory, self.ifindex).filter(|link| link.exists()) {
                 remove_link(&link)?;
@@ -315,7 +318,8 @@ pub(crate) fn leave_all(directory: &Path, stays: impl Fn(u32) -> bool) -> Result
     result
 }
 
-/// Unpins an XDP program that is attached nowhere, so that the next agent need not load a replacement.
+/// Unpins an XDP program that is attached nowhere. An agent that finds the pin must load a new program to replace it,
+/// because other instances may tail-call the old one.
 pub(crate) fn unpin_program(directory: &Path) {
     let _ = fs::remove_file(directory.join(PROGRAM));
 }

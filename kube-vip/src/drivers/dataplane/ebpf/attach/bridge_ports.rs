@@ -21,8 +21,9 @@ pub(crate) struct BridgePorts {
 }
 
 impl BridgePorts {
-    /// The interface indices of the ports of those bridge uplinks that pass their frames to netfilter (`br_netfilter`).
-    pub(crate) fn wanted(desired: &DataPlane) -> BTreeSet<u32> {
+    /// Lists the interface indices of the bridge ports that need the program. Those are the ports of each uplink that
+    /// is a bridge and passes its frames to netfilter (`br_netfilter`).
+    pub(crate) fn ports_needing_program(desired: &DataPlane) -> BTreeSet<u32> {
         let mut ports = BTreeSet::new();
         for (name, uplink) in &desired.uplinks {
             if !uplink.ports.is_empty() && calls_netfilter(name) {
@@ -33,7 +34,7 @@ impl BridgePorts {
     }
 
     /// Detaches the program from every bridge port whose interface index is not in `wanted`.
-    pub(crate) fn retain(&mut self, wanted: &BTreeSet<u32>) {
+    pub(crate) fn detach_all_except(&mut self, wanted: &BTreeSet<u32>) {
         for (ifindex, link) in self.links.extract_if(.., |index, _| !wanted.contains(index)) {
             if let Ok(link) = link
                 && let Err(error) = link.detach()
@@ -46,7 +47,7 @@ impl BridgePorts {
     /// Detaches the program from all bridge ports.
     pub(crate) fn detach_all(&mut self) {
         let no_ports = BTreeSet::new();
-        self.retain(&no_ports);
+        self.detach_all_except(&no_ports);
     }
 
     /// Attaches the program that hides our packets from `br_netfilter` to the `wanted` bridge ports that have not been

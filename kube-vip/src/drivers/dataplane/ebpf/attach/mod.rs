@@ -148,19 +148,19 @@ impl Attachment {
     }
 
     /// Attaches the programs that this interface lacks. On an uplink, also moves the load-balancing program to the
-    /// planned hook (XDP or TC). Records the time of this attempt in `tried`, and any failures in `reason`.
+    /// planned hook (XDP or TC). Sets `tried` to the current time, and `reason` to a description of any failures.
     pub(crate) fn attach(&mut self, object: &mut Object, target: &Target<'_>) {
         self.tried = Instant::now();
 
-        // The egress program, which rewrites replies, comes first. Peers forward connections to this host as soon as
-        // the load-balancing program answers their probes.
+        // Peers forward connections here as soon as the load-balancing program answers their probes. The egress program
+        // must be rewriting replies by then, so attach it first.
         if self.tc_egress.is_none() {
             self.attach_egress(object, target);
         }
 
         match self.role {
             Role::Uplink => self.attach_uplink(object, target),
-            // This interface is no uplink. It gets the load-balancing program only if it has clients of its own.
+            // This interface is no uplink, but may carry replies to clients.
             Role::Replies => self.update_reply_device_ingress(object, target),
         }
 
@@ -203,14 +203,13 @@ impl Attachment {
         }
     }
 
-    /// Attaches or detaches the balancer on a reply device, an interface that is no uplink but may carry replies to
-    /// clients. It gets the balancer only if it is a side device, whose own clients must reach the VIPs too.
+    /// Attaches or detaches the balancer on an interface that is no uplink. The plan gives such an interface the
+    /// balancer if there may be clients behind it. A failure is stored in `hook_reason`.
     fn update_reply_device_ingress(&mut self, object: &mut Object, target: &Target<'_>) {
-        let result = if is_side_device(&self.uplink) {
-            self.use_tc(object, target)
-        } else {
-            self.detach_tc(target)
-        };
+        let interface_plan = &self.uplink;
+        let needs_balancer = is_side_device(interface_plan);
+        let result =
+            if needs_balancer { self.use_tc(object, target) } else { self.detach_tc(target) };
         self.hook_reason = result.err().map(|error| format!("{error:#}"));
     }
 
@@ -270,8 +269,10 @@ impl Attachment {
         if stays_native { XdpMode::Auto } else { self.uplink.xdp }
     }
 
-    /// Moves the load-balancing program to XDP, and returns `None` if that works. If it fails, the mode `auto` falls
-    /// back to TC and returns the reason. Any other mode detaches from TC too, and returns an error.
+    /// Moves the load-balancing program to XDP. Returns `Ok(None)` if that works.
+    ///
+    /// If it fails in the mode `auto`, falls back to TC and returns `Ok(Some(reason))`. The other modes demand XDP and
+    /// allow no fallback, so they detach from TC too and return an error.
     fn try_xdp(
         &mut self,
         object: &mut Object,
@@ -351,7 +352,7 @@ impl Attachment {
     pub(crate) fn restore_tc_order(&mut self, object: &mut Object, target: &Target<'_>) {
         let links = self.tc_egress.iter_mut().chain(&mut self.tc_ingress);
         let displaced_links: Vec<_> =
-            links.filter(|link| link.order(target) == Order::Behind).collect();
+            links.filter(|link| link.query_position(target) == Order::Behind).collect();
         let is_backing_off =
             self.last_move_to_front.is_some_and(|last| last.at.elapsed() < last.backoff);
 
@@ -423,7 +424,8 @@ impl Attachment {
         has_egress_program && (has_balancer || !needs_balancer)
     }
 
-    /// For how much longer a missing carrier is the result of our own attach or detach.
+    /// The time that the link has left to come back, after our change of XDP or offloads has made its driver reset it.
+    /// Until then, a missing carrier is no link failure. `None` if there is no such time.
     pub fn reset_remaining(&self) -> Option<Duration> {
         RESET_TIMEOUT.checked_sub(self.last_link_reset?.elapsed())
     }
@@ -441,8 +443,9 @@ impl Attachment {
         xdp_result.and(tc_result).map_err(|error| format!("{error:#}"))
     }
 
-    /// Leaves the programs attached for the next attachment to replace.
+    /// Consumes this attachment without detaching its programs, so that new ones can replace them without a gap.
     pub(crate) fn keep_attached(self) {
+        // Only TC needs a step here. Dropping a pinned XDP link leaves it attached, but a clsact filter has no pin.
         for link in self.tc_ingress.into_iter().chain(self.tc_egress) {
             link.keep_attached();
         }
@@ -516,7 +519,7 @@ pub(crate) fn detach_clsact(interface: &str, tag: u32) -> Result<bool> {
     Ok(had_filters)
 }
 
-/// An error with its causes on one line.
+/// Formats an error and its causes as one line, separated by colons.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")

@@ -131,7 +131,7 @@ impl TcLink {
 
     /// Asks the kernel for the program's position in its chain. A failed query counts as [`Order::First`], which needs
     /// no repair.
-    pub(super) fn order(&self, target: &Target<'_>) -> Order {
+    pub(super) fn query_position(&self, target: &Target<'_>) -> Order {
         match self.handle {
             Handle::Tcx { program_id, .. } => tcx_order(program_id, target.ifindex, self.direction),
             Handle::Clsact(_) => match Filters::read(target.name, self.direction, target.tag) {
@@ -141,8 +141,9 @@ impl TcLink {
         }
     }
 
+    /// Asks the kernel whether the program is missing from the interface's TC chain.
     pub(super) fn is_detached(&self, target: &Target<'_>) -> bool {
-        self.order(target) == Order::Detached
+        self.query_position(target) == Order::Detached
     }
 
     /// Moves the program to the front of its TC chain. It is attached there before it is detached from its old

@@ -28,10 +28,12 @@ impl XdpLink {
     /// link. An interface has only one XDP hook. If another kube-vip instance occupies it, this one is chained behind
     /// that instance's program.
     pub(super) fn attach(object: &mut Object, target: &Target<'_>, mode: Ingress) -> Result<Self> {
-        // This call loads the program. That must precede publishing it, which lets other instances chain to it.
+        // The first access loads the program. Then pin it, so that other kube-vip instances can chain to it.
         object.xdp()?;
         if let Some(pins) = target.pins {
-            publish_xdp_program(object, std::slice::from_ref(pins.maps()), pins);
+            // An earlier agent's program, which this one replaces, is pinned in the same directory.
+            let old_directories = std::slice::from_ref(pins.maps());
+            publish_xdp_program(object, old_directories, pins);
         }
 
         let program = object.xdp()?;
@@ -49,8 +51,8 @@ impl XdpLink {
             result => result.context(pin_name(mode))?,
         };
 
-        // If the kernel rejects a BPF link, aya falls back to netlink. Such an attachment cannot be pinned, and makes
-        // this conversion fail.
+        // If the kernel rejects a BPF link, aya falls back to netlink. We cannot use such an attachment, because it
+        // cannot be pinned. This conversion turns it into an error.
         let mut link = FdLink::try_from(program.take_link(link_id)?)?;
         if let Some(pin) = pin {
             link = link.pin(pin)?.into();

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 use super::attach::chain;
 use super::object::Object;
 use super::pins::Pins;
-use super::sys::{network_namespace, update_link};
+use super::sys::{network_namespace_cookie, update_link};
 use crate::config::LocalClients;
 use crate::linux::memory;
 use crate::plan::Clients;
@@ -59,10 +59,10 @@ impl Sockets {
     }
 
     /// Attaches or detaches the cgroup socket programs, which balance this host's own connections, as `clients`
-    /// requires. A failure is logged and retried later. `self.reason` is set to why the programs are not attached, or
-    /// are limited.
+    /// requires. A failure is logged and retried later. Any failure or limitation is described in `self.reason`.
     pub(crate) fn apply(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
         let has_changed = self.wanted.as_ref() != Some(clients);
+        // Whose connections are balanced: nobody's, those of the host, or those of all network namespaces.
         let clients_to_balance = &clients.whose;
         let is_missing = self.attached.is_none() && *clients_to_balance != LocalClients::None;
         let must_retry =
@@ -132,10 +132,10 @@ impl Sockets {
             }
         }
 
-        // The programs recognise the host's own processes by the cookie of its network namespace. `network_namespace`
-        // returns that cookie, if the kernel has one.
-        let balances_only_host = clients.whose == LocalClients::Host;
-        if balances_only_host && network_namespace().is_none() {
+        // The programs recognise the host's own processes by the cookie of its network namespace.
+        let clients_to_balance = &clients.whose;
+        let balances_only_host = *clients_to_balance == LocalClients::Host;
+        if balances_only_host && network_namespace_cookie().is_none() {
             self.reason = Some(
                 "this kernel has no network namespace cookies (added in Linux 5.14): clients \
                  in the initial namespace are balanced, even if the agent runs in another"

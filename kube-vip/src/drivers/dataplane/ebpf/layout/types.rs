@@ -87,8 +87,9 @@ impl<'a> Types<'a> {
         Some(fields)
     }
 
-    fn get(&self, number: u32) -> Option<&Type> {
-        self.types.get((number as usize).checked_sub(1)?)
+    fn get(&self, type_id: u32) -> Option<&Type> {
+        // BTF type ids start at 1. The id 0 is `void`, which has no record.
+        self.types.get((type_id as usize).checked_sub(1)?)
     }
 
     /// Flattens the BTF type `type_id`, which lies at the byte `offset`, and appends the result to `fields`. A number

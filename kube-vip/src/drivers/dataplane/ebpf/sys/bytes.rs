@@ -7,8 +7,8 @@ use std::path::Path;
 
 use super::elements::{BATCH_SIZE, Batch, ElementAttr, NO_EXIST, is_unsupported, lookup_batch};
 use super::{
-    ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, fd_number, map_info, open_pinned,
-    owned,
+    ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, fd_number, into_owned_fd, map_info,
+    open_pinned,
 };
 
 /// A map whose keys and values are raw bytes.
@@ -70,7 +70,7 @@ impl RawMap {
         };
 
         let error = |source| SysError { call: "BPF_MAP_CREATE", what: name, source };
-        let map = bpf(command::MAP_CREATE, &mut attr).map(owned).map_err(error)?;
+        let map = bpf(command::MAP_CREATE, &mut attr).map(into_owned_fd).map_err(error)?;
         Self::of(map, name)
     }
 

@@ -153,7 +153,7 @@ fn bpf<T>(command: c_long, attr: &mut T) -> io::Result<c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-fn owned(fd: c_long) -> OwnedFd {
+fn into_owned_fd(fd: c_long) -> OwnedFd {
     // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd as i32) }
 }
@@ -218,20 +218,21 @@ impl MapTemplate {
         Ok(Self { btf, info })
     }
 
-    /// Creates an inner map like the template, with `entries` elements.
+    /// Creates an inner map like the template, with `entries` elements. `length_policy` says whether the arrays in its
+    /// outer map may differ in length.
     ///
     /// Minimum kernel: 5.10 for [`Length::Any`].
     ///
     /// # Errors
     ///
     /// `E2BIG` or `ENOMEM` if the map is too large.
-    pub(crate) fn create(&self, entries: u32, length: Length) -> Result<OwnedFd, SysError> {
+    pub(crate) fn create(&self, entries: u32, length_policy: Length) -> Result<OwnedFd, SysError> {
         let mut attr = MapCreate {
             map_type: self.info.kind,
             key_size: self.info.key_size,
             value_size: self.info.value_size,
             max_entries: entries,
-            map_flags: if length == Length::Any { INNER_MAP } else { 0 },
+            map_flags: if length_policy == Length::Any { INNER_MAP } else { 0 },
             map_name: self.info.name,
             ..MapCreate::default()
         };
@@ -242,7 +243,7 @@ impl MapTemplate {
         }
 
         let error = |source| SysError { call: "BPF_MAP_CREATE", what: "a table", source };
-        bpf(command::MAP_CREATE, &mut attr).map(owned).map_err(error)
+        bpf(command::MAP_CREATE, &mut attr).map(into_owned_fd).map_err(error)
     }
 }
 
@@ -251,13 +252,13 @@ impl MapTemplate {
 fn open_btf_by_id(id: u32) -> Option<OwnedFd> {
     let mut attr = GetById { id, next_id: 0, open_flags: 0 };
     if let Ok(btf_fd) = bpf(command::BTF_GET_FD_BY_ID, &mut attr) {
-        return Some(owned(btf_fd));
+        return Some(into_owned_fd(btf_fd));
     }
 
     let own_fd = find_btf_descriptor(id)?;
     // SAFETY: the call takes no pointers, and fails if the descriptor has been closed.
     let copy = unsafe { libc::fcntl(own_fd, libc::F_DUPFD_CLOEXEC, 0) };
-    (copy >= 0).then(|| owned(copy.into()))
+    (copy >= 0).then(|| into_owned_fd(copy.into()))
 }
 
 /// This process's descriptor of the BTF object with this id.
@@ -284,14 +285,14 @@ pub(crate) fn inner_id(
 /// Opens a map by id. Needs `CAP_SYS_ADMIN`.
 pub(crate) fn map_by_id(id: u32) -> io::Result<OwnedFd> {
     let mut attr = GetById { id, next_id: 0, open_flags: 0 };
-    bpf(command::MAP_GET_FD_BY_ID, &mut attr).map(owned)
+    bpf(command::MAP_GET_FD_BY_ID, &mut attr).map(into_owned_fd)
 }
 
 /// Opens a pinned map, program or link.
 pub(crate) fn open_pinned(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = GetPinned { path: path.as_ptr() as u64, fd: 0, flags: 0 };
-    bpf(command::OBJ_GET, &mut attr).map(owned)
+    bpf(command::OBJ_GET, &mut attr).map(into_owned_fd)
 }
 
 /// Pins a map or program. The path must not exist.
@@ -362,7 +363,7 @@ pub(crate) fn tcx_programs(ifindex: u32, ingress: bool) -> io::Result<Vec<u32>> 
 /// The cookie of the calling thread's network namespace, as `bpf_get_netns_cookie` returns it.
 ///
 /// `None` before Linux 5.14.
-pub(crate) fn network_namespace() -> Option<u64> {
+pub(crate) fn network_namespace_cookie() -> Option<u64> {
     // The cookie is read from a socket, and any socket of this namespace will do.
     let socket = UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).ok()?;
     let mut cookie = 0_u64;

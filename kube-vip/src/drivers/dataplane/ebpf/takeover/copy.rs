@@ -73,8 +73,8 @@ impl Transfer {
         Ok(Some(Self { from, to, conversion, copied }))
     }
 
-    /// The number of copied entries that still exist.
-    pub(super) fn records(&self) -> usize {
+    /// The number of entries that the old map had in the last round of copying.
+    pub(super) fn entry_count(&self) -> usize {
         self.copied.by_key_hash.len()
     }
 
@@ -108,7 +108,7 @@ impl Transfer {
                     continue;
                 }
 
-                match copied.record_and_decide(key, value, to)? {
+                match copied.record_entry_and_choose_action(key, value, to)? {
                     CopyAction::Skip => {}
                     CopyAction::InsertIfAbsent => {
                         to.insert(key, value)?;
@@ -156,9 +156,10 @@ impl Transfer {
 }
 
 impl CopiedEntries {
-    /// Records that the old map has this entry in the current round of copying, and decides how it gets into `new_map`.
-    /// From the second round on, the new programs may write to that map too, and their entries take precedence.
-    fn record_and_decide(
+    /// Decides how to copy an entry of the old map to `new_map`, and remembers it as seen in this round.
+    ///
+    /// From the second round on, the new programs may write to `new_map` too. Their entries take precedence.
+    fn record_entry_and_choose_action(
         &mut self,
         key: &[u8],
         value: &[u8],
@@ -285,8 +286,7 @@ fn repin_table(
         None => sys::map_by_id(map_id).map_err(|_| TakeoverError::Table(frontend_id))?,
     };
 
-    // Try the final pin name first, because it is usually free. If it is taken, `pin_new_table` uses a temporary name
-    // and returns true. That pin then replaces the existing one.
+    // The final pin name is usually free. If it is taken, the table gets a temporary pin, which then replaces that one.
     let tries_final_name_first = true;
     let has_temporary_pin =
         new_pins.pin_new_table(frontend_id, table.as_fd(), tries_final_name_first);

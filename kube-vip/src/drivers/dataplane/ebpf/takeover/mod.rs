@@ -110,7 +110,7 @@ pub(crate) fn read_layout(leftover: &Leftover) -> Option<Layout> {
 }
 
 /// Derives the layout of the maps that this agent has just pinned.
-pub(crate) fn pinned_layout(pins: &Pins) -> Layout {
+pub(crate) fn layout_of_pinned_maps(pins: &Pins) -> Layout {
     layout_of(|name| {
         let map = RawMap::open_pinned(&pins.maps().join(name), "a map").ok()?;
         Some(map.info)
@@ -148,18 +148,19 @@ pub(crate) fn take_over(
     let mut object = Object::load_for(hook, limits, Some(staging.maps()))?;
     // Load all programs before flows are copied. The verifier is slow, and the copies would fall behind meanwhile.
     let ingress_hooks = load_ingress(&mut object, leftovers, tag)?;
-    let new = NewDataPlane { pins: &staging, layout: pinned_layout(&staging) };
+    let new = NewDataPlane { pins: &staging, layout: layout_of_pinned_maps(&staging) };
     pin_layout(&staging, &new.layout)?;
 
     for old in &old_data_planes {
         copy_config(old, &new)?;
         reuse_tables(old, &new, &object.maps)?;
     }
-    let has_sockets = load_sockets(&mut object, leftovers);
+    let has_socket_programs = load_sockets(&mut object, leftovers);
+    // This also sets the flag `MIGRATING_FLOWS`, which is cleared below.
     let mut transfers = start_copying_flows(&mut object, &old_data_planes, &new)?;
 
-    // Attach the new egress program ahead of the old one, so that both run for a while. Do so as late as possible,
-    // because the old balancer depends on the old egress program recording replies.
+    // Attach the new egress program ahead of the old one, so that both run for a while. Do so as late as possible: the
+    // old balancer needs replies recorded in the old maps, which only the old egress program does.
     let overlapping_egress_programs =
         SecondEgress::attach_all(object.egress()?, leftovers, &staging, tag)
             .map_err(TakeoverError::Egress)?;
@@ -169,7 +170,7 @@ pub(crate) fn take_over(
     // that are loaded already.
     let went_live = Instant::now();
     switch_ingress(&mut object, leftovers, &staging, ingress_hooks)?;
-    if has_sockets {
+    if has_socket_programs {
         switch_sockets(&mut object, leftovers);
     }
 
@@ -183,7 +184,7 @@ pub(crate) fn take_over(
     log_failure(set_migrating(&mut object, false));
     log_failure(pins.promote(&staging, leftovers));
 
-    let records: usize = transfers.iter().map(Transfer::records).sum();
+    let records: usize = transfers.iter().map(Transfer::entry_count).sum();
     info!(records, elapsed = ?began.elapsed(), ?switchover, "took over the flow tables");
     Ok(object)
 }
@@ -234,9 +235,10 @@ fn flow_transfers(
 ) -> Result<Vec<Transfer>, TakeoverError> {
     let mut transfers = Vec::new();
     for old in old_data_planes {
-        // The reverse order puts the tables of half-open connections before those of established ones. Otherwise a
-        // connection that moves from one to the other during a round of copying could be missed in both.
-        for (_, spec) in sizes::all().rev() {
+        // Copy the half-open tables before the established ones, which precede them in this list of all flow tables.
+        // Otherwise a connection that moves from one to the other during a round could be missed in both.
+        let flow_tables = sizes::all();
+        for (_, spec) in flow_tables.rev() {
             transfers.extend(Transfer::new(old, new, spec.name)?);
         }
     }

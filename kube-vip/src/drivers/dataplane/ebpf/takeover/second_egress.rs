@@ -68,8 +68,8 @@ impl SecondEgress {
     }
 }
 
-/// The clsact filters of each interface on which a previous agent has left one in `direction`. The ingress of bridge
-/// ports is skipped, because it runs a different program.
+/// Lists the clsact filters of each interface on which a previous agent has left one in `direction`. `tag` identifies
+/// this kube-vip instance's filters. The ingress of bridge ports is skipped, because it runs a different program.
 pub(super) fn old_clsact_filters(
     leftovers: &[Leftover],
     direction: Direction,
@@ -86,6 +86,7 @@ pub(super) fn old_clsact_filters(
         if direction == Direction::Ingress && is_bridge_port(name) {
             continue;
         }
+        // `Detached` means that the interface has no filter with this tag.
         if let Ok(filters) = Filters::read(name, direction, tag)
             && filters.order() != Order::Detached
         {
