@@ -35,6 +35,8 @@ struct MapPair {
 }
 
 impl MapPair {
+    /// Opens the map `name` twice: the running agent's live one, which is pinned in `directory`, and the dry run's
+    /// private copy in `programs`.
     fn open(name: &'static str, directory: &Path, programs: &Ebpf) -> Result<Self, DryRunError> {
         let live = RawMap::open_pinned(&directory.join(name), name)?;
         Ok(Self { name, live, private: RawMap::of(owned_fd(programs, name)?, name)? })
@@ -63,8 +65,8 @@ impl MapPair {
 /// The maps of one key type.
 struct MapGroup {
     maps: Vec<MapPair>,
-    /// Keys that have been looked up in the live maps.
-    checked_keys: HashSet<Vec<u8>>,
+    /// The keys whose live entries, if any, belong in the private maps.
+    keys_to_copy: HashSet<Vec<u8>>,
 }
 
 impl MapGroup {
@@ -77,16 +79,16 @@ impl MapGroup {
         for name in names {
             maps.push(MapPair::open(name, directory, programs)?);
         }
-        Ok(Self { maps, checked_keys: HashSet::new() })
+        Ok(Self { maps, keys_to_copy: HashSet::new() })
     }
 
-    /// Finds the keys that the dry run has added to its private copies of the maps, and returns whether any of them
-    /// also exists in the running agent's live maps. Each key is checked only once.
-    fn check_new_keys(&mut self) -> Result<bool, SysError> {
+    /// Returns whether the dry run has written a new key that also exists in the running agent's live maps. Adds all
+    /// new keys to `keys_to_copy`, so that each is checked only once.
+    fn has_written_live_key(&mut self) -> Result<bool, SysError> {
         let mut exists_in_live_maps = false;
         for written_map in &self.maps {
             for key in written_map.private_keys()? {
-                if self.checked_keys.contains(&key) {
+                if self.keys_to_copy.contains(&key) {
                     continue;
                 }
 
@@ -94,20 +96,20 @@ impl MapGroup {
                 for map in &self.maps {
                     exists_in_live_maps |= map.live.get(&key)?.is_some();
                 }
-                self.checked_keys.insert(key);
+                self.keys_to_copy.insert(key);
             }
         }
         Ok(exists_in_live_maps)
     }
 
-    /// Clears the dry run's private copies of the maps, and refills them with the running agent's live entries for all
-    /// keys that have been checked so far.
+    /// Clears the dry run's private copies of the maps, and refills them with the running agent's live entries for
+    /// `keys_to_copy`.
     fn reset_private_maps(&self) -> Result<(), SysError> {
         for map in &self.maps {
             for key in map.private_keys()? {
                 map.private.remove(&key)?;
             }
-            for key in &self.checked_keys {
+            for key in &self.keys_to_copy {
                 map.copy_entry(key)?;
             }
         }
@@ -117,9 +119,9 @@ impl MapGroup {
 
 /// The flow state of one IP version.
 pub(super) struct FlowState {
-    by_tuple: MapGroup,
-    by_client: MapGroup,
-    ports: MapPair,
+    flow_maps: MapGroup,
+    rate_limit_maps: MapGroup,
+    nat_port_counter: MapPair,
 }
 
 impl FlowState {
@@ -127,11 +129,11 @@ impl FlowState {
     /// private copy of it in `programs`.
     pub(super) fn of(directory: &Path, programs: &Ebpf, ipv6: bool) -> Result<Self, DryRunError> {
         let [ipv4_flow_maps, ipv6_flow_maps, client_maps] = MAPS;
-        let flow_maps = if ipv6 { ipv6_flow_maps } else { ipv4_flow_maps };
+        let flow_map_names = if ipv6 { ipv6_flow_maps } else { ipv4_flow_maps };
         Ok(Self {
-            by_tuple: MapGroup::open(flow_maps, directory, programs)?,
-            by_client: MapGroup::open(client_maps, directory, programs)?,
-            ports: MapPair::open(NAT_PORTS, directory, programs)?,
+            flow_maps: MapGroup::open(flow_map_names, directory, programs)?,
+            rate_limit_maps: MapGroup::open(client_maps, directory, programs)?,
+            nat_port_counter: MapPair::open(NAT_PORTS, directory, programs)?,
         })
     }
 
@@ -142,7 +144,7 @@ impl FlowState {
         let mut keys = vec![key];
 
         // If the flow has a live record, that gives the key of the entry for its replies.
-        for map in &self.by_tuple.maps {
+        for map in &self.flow_maps.maps {
             if let Some(value) = map.live.get(key.bytes())?
                 && let Some(record) = Record::read(flow, map.name, &value)
             {
@@ -150,18 +152,17 @@ impl FlowState {
             }
         }
 
-        // The reset copies the live entries for exactly the `checked_keys`.
-        self.by_tuple.checked_keys = keys.iter().map(|key| key.bytes().to_vec()).collect();
-        self.by_client.checked_keys.clear();
+        // Copy only this flow's entries, and forget the keys of the previous run.
+        self.flow_maps.keys_to_copy = keys.iter().map(|key| key.bytes().to_vec()).collect();
+        self.rate_limit_maps.keys_to_copy.clear();
         self.reset_private_maps()
     }
 
-    /// Checks whether the dry run lacked a live entry, which shows in its having written a key that exists in the
-    /// running agent's maps. If so, resets the private maps to include that entry, and returns true: the program must
-    /// then run again.
+    /// Returns true if the dry run has missed a live entry, and must run again. That is so if it has written a new key
+    /// that also exists in the running agent's maps. The private maps are then reset, and get that entry too.
     pub(super) fn reload_if_incomplete(&mut self) -> Result<bool, SysError> {
-        let mut was_incomplete = self.by_tuple.check_new_keys()?;
-        was_incomplete |= self.by_client.check_new_keys()?;
+        let mut was_incomplete = self.flow_maps.has_written_live_key()?;
+        was_incomplete |= self.rate_limit_maps.has_written_live_key()?;
         if was_incomplete {
             self.reset_private_maps()?;
         }
@@ -170,8 +171,9 @@ impl FlowState {
 
     /// Resets the dry run's private maps to the running agent's state, including the NAT port allocator's counter.
     fn reset_private_maps(&self) -> Result<(), SysError> {
-        self.by_tuple.reset_private_maps()?;
-        self.by_client.reset_private_maps()?;
-        self.ports.copy_entry(&0_u32.to_ne_bytes())
+        self.flow_maps.reset_private_maps()?;
+        self.rate_limit_maps.reset_private_maps()?;
+        let only_index = 0_u32.to_ne_bytes();
+        self.nat_port_counter.copy_entry(&only_index)
     }
 }

@@ -106,7 +106,8 @@ pub struct DryRun {
 }
 
 impl DryRun {
-    /// Loads a copy of an instance's program for one IP version. Omitting IPv6 halves the verification time.
+    /// Loads a copy of the XDP program of the running kube-vip `instance`, for dry runs. With `ipv6` it traces IPv6
+    /// flows, and otherwise IPv4 flows. Omitting IPv6 halves the verification time.
     ///
     /// Minimum kernel: 5.15.
     ///
@@ -154,7 +155,8 @@ impl DryRun {
         interface: u32,
     ) -> Result<Outcome, DryRunError> {
         self.flow_state.begin(flow)?;
-        // A run may touch live entries that were not copied yet. It is then repeated with them.
+        // The program works on private copies of the flow maps, which start with only this flow's entries. If it turns
+        // out to need further entries of the running agent, those are copied, and it runs again.
         loop {
             let outcome = self.run_once(frame, interface)?;
             if !self.flow_state.reload_if_incomplete()? {
@@ -235,18 +237,18 @@ fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
     Ok(object::load_xdp_alone(&mut loader, ipv6)?)
 }
 
-/// Fails with [`DryRunError::Other`] ("other programs") if the agent whose maps are pinned in `directory` was built
-/// with different eBPF programs than this binary.
+/// Fails if the agent whose maps are pinned in `directory` was built with different eBPF programs than this binary.
 fn check_same_program(programs: &mut Ebpf, directory: &Path) -> Result<(), DryRunError> {
     let own = object::xdp(programs)?.info().map_err(DryRunError::Run)?;
 
     // Compare the tags, which are the kernel's hashes of the instructions. The live program is pinned only if XDP
-    // chaining is supported, so also compare the fingerprint that the agent has recorded, if any.
+    // chaining is supported. So `has_other_object` also compares the fingerprint that the agent has recorded, if any.
     let live = ProgramInfo::from_pin(directory.join(PROGRAM));
     let has_other_tag = live.is_ok_and(|live| live.tag() != own.tag());
 
     if has_other_tag || has_other_object(directory, &object::fingerprint()) {
-        return Err(DryRunError::Other);
+        let programs_differ = DryRunError::Other;
+        return Err(programs_differ);
     }
     Ok(())
 }

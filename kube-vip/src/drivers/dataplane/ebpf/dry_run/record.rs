@@ -34,8 +34,8 @@ impl Record {
                 let server = SocketAddr::from((endpoint.address, endpoint.port));
                 Some(Self::delivered(flow, server, endpoint.client_port, endpoint.flags))
             }
-            "NAT4" => Some(Self::translated(&V4::direction(&sys::read(value)?))),
-            "NAT6" => Some(Self::translated(&V6::direction(&sys::read(value)?))),
+            "NAT4" => Some(Self::from_nat_entry(&V4::direction(&sys::read(value)?))),
+            "NAT6" => Some(Self::from_nat_entry(&V6::direction(&sys::read(value)?))),
             _ => None,
         }
     }
@@ -48,7 +48,12 @@ impl Record {
         Self { server, client, has_ended: is_over(flags) }
     }
 
-    fn translated(nat: &Direction) -> Self {
-        Self { server: nat.destination, client: nat.source, has_ended: has_ended(nat.state) }
+    /// Builds the record of a NAT flow from its entry for the client's packets. That holds their addresses after NAT.
+    fn from_nat_entry(client_to_backend: &Direction) -> Self {
+        Self {
+            server: client_to_backend.destination,
+            client: client_to_backend.source,
+            has_ended: has_ended(client_to_backend.state),
+        }
     }
 }

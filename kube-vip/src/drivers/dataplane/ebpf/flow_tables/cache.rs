@@ -22,34 +22,31 @@ const MAX_UNCACHED_ENTRIES: u32 = 65536;
 const PAUSED: u64 = 0;
 
 pub(crate) struct FlowCache {
-    outer: OwnedFd,
+    outer_map: OwnedFd,
     seeds: OwnedFd,
     /// Whether the agent is exiting. Locked during each change.
-    is_stopped: Mutex<bool>,
+    is_agent_exiting: Mutex<bool>,
 }
 
 impl FlowCache {
     pub(super) fn new(programs: &Ebpf) -> Result<Self, LoadError> {
         Ok(Self {
-            outer: owned_fd(programs, NAME)?,
+            outer_map: owned_fd(programs, NAME)?,
             seeds: owned_fd(programs, SEEDS)?,
-            is_stopped: Mutex::new(false),
+            is_agent_exiting: Mutex::new(false),
         })
     }
 
     /// Adapts the flow cache to the IPv4 flow table behind it, which has room for `table_size` flows and holds
-    /// `stored_flows`. Creates or removes the cache as needed. Also discards the cached open connections, in case a
-    /// race has kept the copy of one that has ended.
+    /// `stored_flows`. Only a large table gets a cache, and that is paused while the table is nearly full.
     ///
-    /// The cache is controlled by two hash seeds. A new seed invalidates the entries that were stored under the old
-    /// one. The seed for handshakes is 0 if there is no cache, and that for open connections is 0 while the cache is
-    /// paused.
+    /// Also empties the cache of open connections, because a race may have left an ended one there.
     pub(super) fn renew(&self, table_size: u32, stored_flows: u32) -> Result<(), SysError> {
-        // This lock serialises all changes of the seeds. Its value is true once the agent is exiting, and the cache
-        // then stays paused.
-        let is_agent_exiting = lock(&self.is_stopped);
+        // This lock also serialises all changes of the cache's two hash seeds.
+        let is_agent_exiting = lock(&self.is_agent_exiting);
         let mut seeds = self.seeds()?;
 
+        // The seed for handshakes is 0 if there is no cache.
         let has_cache = seeds.handshakes != 0;
         if table_size <= MAX_UNCACHED_ENTRIES {
             return if has_cache { self.remove() } else { Ok(()) };
@@ -62,6 +59,7 @@ impl FlowCache {
         // Packets of cached connections never touch the LRU flow table, so it would evict those first. Pause the cache
         // before the table is full.
         let has_room = stored_flows < table_size / 4 * 3;
+        // A new seed invalidates the connections that were cached under the old one.
         seeds.connections = if has_room && !*is_agent_exiting { random_seed() } else { PAUSED };
         self.set_seeds(seeds)
     }
@@ -70,27 +68,32 @@ impl FlowCache {
     /// connections in the flow table instead. Call this after removing open TCP connections from `FLOWS4`, or their
     /// cached copies would keep them alive.
     pub(crate) fn pause(&self) -> Result<(), SysError> {
-        // This mutex also serialises all changes of the seeds.
-        let _guard = lock(&self.is_stopped);
+        // Only the lock is needed here, not its value: it serialises all changes of the cache's hash seeds.
+        let _guard = lock(&self.is_agent_exiting);
+        // The programs treat this reserved value of the hash seed as the signal to pause.
         self.set_seeds(Seeds { connections: PAUSED, ..self.seeds()? })
     }
 
     /// Pauses the flow cache permanently, so that the programs record all new handshakes in the ordinary flow tables.
     /// The next agent may be an older version, whose programs do not look in the cache.
     pub(crate) fn stop(&self) -> Result<(), SysError> {
-        *lock(&self.is_stopped) = true;
+        *lock(&self.is_agent_exiting) = true;
         self.pause()
     }
 
-    /// Allocates the flow cache's array, and installs it in the outer map through which the programs reach it.
+    /// Allocates the flow cache's array, and installs it in the outer_map map through which the programs reach it.
     fn create(&self) -> Result<(), SysError> {
-        let array = RawMap::array("CACHED_FLOWS", size_of::<Bucket>(), 2 * BUCKETS, MAP_FLAGS)?;
-        sys::update(self.outer.as_fd(), NAME, &0_u32, &sys::fd_number(array.map().as_fd()))
+        // One half of the array holds open connections, and the other handshakes.
+        let bucket_count = 2 * BUCKETS;
+        let array = RawMap::array("CACHED_FLOWS", size_of::<Bucket>(), bucket_count, MAP_FLAGS)?;
+        sys::update(self.outer_map.as_fd(), NAME, &0_u32, &sys::fd_number(array.map().as_fd()))
     }
 
+    /// Switches the flow cache off, and removes its array from the outer map through which the programs reach it.
     fn remove(&self) -> Result<(), SysError> {
+        // Hash seeds of 0 tell the programs that there is no cache.
         self.set_seeds(Seeds::default())?;
-        sys::remove(self.outer.as_fd(), NAME, &0_u32)
+        sys::remove(self.outer_map.as_fd(), NAME, &0_u32)
     }
 
     fn seeds(&self) -> Result<Seeds, SysError> {

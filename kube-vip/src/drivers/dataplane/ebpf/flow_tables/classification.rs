@@ -49,25 +49,26 @@ impl<'a, V: Version> LocalFlows<'a, V> {
         replies.current().count()
     }
 
-    /// Whether the reply record with the key `reply_tuple` still belongs to a flow, either half-open or established.
+    /// Whether a reply record still belongs to a flow, either half-open or established. A key is a 5-tuple, and a
+    /// record (`V::Endpoint`) holds the address to which the packets are rewritten.
     fn has_flow(
         &self,
-        reply_tuple: &V::Tuple,
+        key_of_reply: &V::Tuple,
         reply_record: &V::Endpoint,
     ) -> Result<bool, SysError> {
         // A flow moves from the half-open table to the established one when its handshake completes. Looking in this
         // order cannot miss it.
-        if self.tables.half_open::<V>().lookup::<_, V::Endpoint>(reply_tuple)?.is_some() {
+        if self.tables.half_open::<V>().lookup::<_, V::Endpoint>(key_of_reply)?.is_some() {
             return Ok(true);
         }
 
-        let flow_tuple = flow_key::<V>(reply_tuple, reply_record);
+        let key_of_flow = flow_key::<V>(key_of_reply, reply_record);
         let established = self.tables.established::<V>();
-        let Some(flow_record) = established.lookup::<_, V::Endpoint>(&flow_tuple)? else {
+        let Some(flow_record) = established.lookup::<_, V::Endpoint>(&key_of_flow)? else {
             return Ok(false);
         };
         // The client may have reused its port for a flow to another backend, which has another reply record.
-        Ok(reply_key::<V>(&flow_tuple, &flow_record) == *reply_tuple)
+        Ok(reply_key::<V>(&key_of_flow, &flow_record) == *key_of_reply)
     }
 
     /// Finds the key and record for the other direction of a half-open flow. A record does not say which direction it
@@ -108,11 +109,12 @@ impl<'a, V: Version> LocalFlows<'a, V> {
     fn classify_udp_with_idle_client(
         &self,
         key: &V::Tuple,
-        endpoint: &V::Endpoint,
+        flow_record: &V::Endpoint,
     ) -> Classification {
-        let last_used = match self.reply_record(key, endpoint) {
+        // For UDP, a record's stamp is the time of its last packet.
+        let last_used = match self.reply_record(key, flow_record) {
             Ok(Some(reply_record)) => V::stamp(&reply_record),
-            _ => V::stamp(endpoint),
+            _ => V::stamp(flow_record),
         };
 
         let class = if self.is_idle(last_used) { Class::Expired } else { Class::UdpSession };
@@ -226,8 +228,7 @@ fn class_of_nat_flow(flow: &Flow, state: u16, last_used: u32, now: u32) -> Class
     let is_established = state & nat::ESTABLISHED != 0;
     let is_connection = !flow.is_udp();
 
-    // An idle connection counts as open for as long as it would with kube-proxy. That is longer than the timeout of
-    // `nat::is_idle`, so the second branch takes all other established connections.
+    // An idle connection counts as open for as long as it would with kube-proxy.
     if is_established && is_connection && idle_seconds <= CONNTRACK_TIMEOUT {
         Class::Connection
     } else if nat::is_idle(last_used, now, state, is_connection) {
@@ -235,6 +236,7 @@ fn class_of_nat_flow(flow: &Flow, state: u16, last_used: u32, now: u32) -> Class
         // instead of `Expired`, it is removed only if room is needed.
         Class::Closed
     } else if is_established {
+        // This must be UDP: the first two branches have taken every established connection.
         Class::UdpSession
     } else if flow.is_udp() && state & nat::REPLIED != 0 {
         // The backend has answered, but the client has not sent again.

@@ -45,7 +45,7 @@ impl ClassCounts {
         self.0[class as usize] -= 1;
     }
 
-    fn get(&self, class: Class) -> u32 {
+    fn count_of(&self, class: Class) -> u32 {
         self.0[class as usize]
     }
 
@@ -55,7 +55,8 @@ impl ClassCounts {
     }
 
     /// The number of records whose flows may still carry traffic.
-    pub(super) fn open(&self) -> u32 {
+    pub(super) fn open_count(&self) -> u32 {
+        // Classes are ordered by value, and the expired, closed and reset ones come first.
         self.at_least_as_valuable_as(Class::FIRST_OPEN)
     }
 
@@ -65,20 +66,19 @@ impl ClassCounts {
 
     /// Whether a record of this class must be removed to keep room in a flow table that can hold `usable` records.
     pub(super) fn must_remove(&self, class: Class, usable: u32) -> bool {
-        let udp_sessions = self.get(Class::UdpSession);
-        let established = udp_sessions + self.get(Class::Connection);
+        let udp_sessions = self.count_of(Class::UdpSession);
+        let established = udp_sessions + self.count_of(Class::Connection);
         let room = usable.saturating_sub(established);
         let unestablished = self.total() - established;
 
         match class {
             Class::Expired => true,
-            // Unestablished flows may fill half of the room that established ones leave. Closed flows are worth less,
-            // and are removed once a quarter of that room is filled.
+            // Unestablished flows include UDP flows that may be a single request and answer (`UdpExchange`). They may
+            // fill half of the room that established ones leave. Closed flows are worth less, and get only a quarter.
             Class::Closed => unestablished > room / 4,
             Class::Reset | Class::UdpExchange | Class::Opening => unestablished > room / 2,
-            // UDP sessions yield to TCP connections when less than an eighth of the table is left, because a client
-            // that merely reuses its port looks like a session. But they keep a quarter of the table, because
-            // connections whose ends have vanished could otherwise displace all of them.
+            // In a nearly full table, UDP sessions yield to TCP: a session may just be a client that reuses its port.
+            // But they keep a quarter of the table, or abandoned TCP connections could displace them all.
             Class::UdpSession => {
                 let is_nearly_full = room < usable / 8;
                 is_nearly_full && udp_sessions > usable / 4

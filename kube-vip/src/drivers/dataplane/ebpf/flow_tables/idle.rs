@@ -45,6 +45,7 @@ impl Timeouts {
         Self {
             open: read_conntrack_timeout("established").unwrap_or(Self::DEFAULT.open),
             half_closed: read_conntrack_timeout("close_wait").unwrap_or(Self::DEFAULT.half_closed),
+            // The backend has sent a FIN, and the client nothing since. Conntrack calls that state `fin_wait`.
             unacknowledged: read_conntrack_timeout("fin_wait")
                 .unwrap_or(Self::DEFAULT.unacknowledged),
         }

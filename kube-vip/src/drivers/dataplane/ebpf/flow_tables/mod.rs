@@ -62,7 +62,7 @@ const REPLIES_INDEX: usize = 1;
 const HALF_OPEN_INDEX: usize = 2;
 
 /// How long the status warns after an eviction.
-const EVICTION_WARNING: Duration = Duration::from_mins(15);
+const EVICTION_WARNING_DURATION: Duration = Duration::from_mins(15);
 
 pub(crate) struct FlowTables {
     /// By [`Group`].
@@ -92,9 +92,9 @@ struct TableGroup {
     /// Locked during a check.
     load: Mutex<Load>,
     /// The flows that the agent may add before the next check.
-    allowance: AtomicI64,
+    agent_allowance: AtomicI64,
     /// The open flows; of strays, the UDP sessions.
-    open: AtomicU32,
+    open_flow_count: AtomicU32,
 }
 
 impl TableGroup {
@@ -106,7 +106,13 @@ impl TableGroup {
             let map = owned_fd(programs, spec.name)?;
             tables.push(FlowTable::new(*spec, outer, map)?);
         }
-        Ok(Self { tables, load: Mutex::default(), allowance: 0.into(), open: 0.into() })
+        Ok(Self {
+            tables,
+            load: Mutex::default(),
+            // The number of flows that the agent may add before the tables must be checked for room.
+            agent_allowance: 0.into(),
+            open_flow_count: 0.into(),
+        })
     }
 }
 
@@ -120,14 +126,16 @@ struct Load {
     unconfirmed: RecentFlows,
     eviction_detector: EvictionDetector,
     /// The `CLOCK` second up to which the idle time of connections is counted.
-    idle_until: Option<u32>,
+    idle_time_counted_until: Option<u32>,
     low_load: Option<LowLoadPeriod>,
     has_failed: bool,
 }
 
 impl Load {
-    /// Records a check of a group's tables, at which they hold `stored` flows and the programs' count of new flows is
-    /// `counter`. Returns `stored` with estimates of the flows that began recently, and of the half-open ones.
+    /// Updates the load statistics of a group of flow tables, and returns the number of flows that need room.
+    ///
+    /// `stored` is the number of flows in the tables, without half-open ones. `counter` is the programs' running count
+    /// of new flows.
     fn record_check(&mut self, counter: &NewFlows, stored: u32) -> Demand {
         let begun = self.count_at_last_check.map_or(0, |count| flows_since(counter, count));
         // `stored` excludes half-open flows, so it has risen only by those whose handshake has completed.
@@ -136,6 +144,7 @@ impl Load {
         self.stored = stored;
 
         let now = Instant::now();
+        // Each `add` feeds a sliding window, and returns its sum over the last minute. "Unconfirmed" means half-open.
         let recent = self.recent.add(begun, now);
         let unconfirmed = self.unconfirmed.add(begun.saturating_sub(confirmed), now);
         Demand { stored, recent, unconfirmed }
@@ -176,17 +185,21 @@ impl FlowTables {
     /// Makes all flow tables available to the eBPF programs, and sets up the flow cache.
     pub(crate) fn install(&self) -> Result<(), SysError> {
         concurrently(self.groups.iter().flat_map(|group| &group.tables), FlowTable::install)?;
+        // The flow count only serves to pause the cache of a nearly full table. The first check supplies the real one.
         let stored_flows = 0;
         self.renew_cache(stored_flows);
         Ok(())
     }
 
-    /// Completes any growth during which the previous agent exited.
+    /// Completes any resize of a flow table that the previous agent's exit has interrupted. The maps are pinned in
+    /// `pins`.
     pub(crate) fn recover(pins: &Path) -> Result<(), SysError> {
-        sizes::all().try_for_each(|(_, spec)| FlowTable::recover(spec, pins))
+        let mut flow_tables = sizes::all();
+        flow_tables.try_for_each(|(_, spec)| FlowTable::recover(spec, pins))
     }
 
-    /// Follows a renamed pin directory.
+    /// Sets the directory in which the flow tables are pinned, as after a rename. `None` means that they are not
+    /// pinned.
     pub(crate) fn set_pins(&self, pins: Option<&PathBuf>) {
         *lock(&self.pins) = pins.cloned();
     }
@@ -243,7 +256,7 @@ impl FlowTables {
     /// sessions already take half of the table's limit, because the other half is kept for TCP.
     pub(crate) fn reserve_udp_stray<V: Version>(&self) -> bool {
         // In the table of strays, only UDP sessions are counted as open.
-        let udp_sessions = &self.groups[V::STRAYS as usize].open;
+        let udp_sessions = &self.groups[V::STRAYS as usize].open_flow_count;
         if udp_sessions.load(Ordering::Relaxed) >= sizes::max_flows(&lock(&self.limits)) / 2 {
             return false;
         }
@@ -264,7 +277,7 @@ impl FlowTables {
 
     pub(crate) fn eviction_warning(&self) -> Option<String> {
         let (evicted_at, limit) = lock(&self.evictions).last?;
-        (evicted_at.elapsed() < EVICTION_WARNING).then(|| eviction_message(limit))
+        (evicted_at.elapsed() < EVICTION_WARNING_DURATION).then(|| eviction_message(limit))
     }
 
     /// Makes room for `flows` that the agent is about to add to a group of tables. The agent has an allowance of flows
@@ -275,7 +288,8 @@ impl FlowTables {
         }
 
         let needed = i64::from(flows);
-        let available = self.groups[group as usize].allowance.fetch_sub(needed, Ordering::Relaxed);
+        let available =
+            self.groups[group as usize].agent_allowance.fetch_sub(needed, Ordering::Relaxed);
         if available < needed {
             self.check_and_resize(group, flows);
         }
@@ -291,7 +305,7 @@ impl FlowTables {
     }
 
     fn open_flows(&self, group: Group) -> u64 {
-        self.groups[group as usize].open.load(Ordering::Relaxed).into()
+        self.groups[group as usize].open_flow_count.load(Ordering::Relaxed).into()
     }
 
     /// Sweeps a group's tables, and resizes them for their flows and `incoming` more.
@@ -319,9 +333,10 @@ impl FlowTables {
 
     /// Grows a group's tables as needed for `incoming` more flows, or shrinks them after a period of low load.
     fn resize(&self, group: Group, incoming: u32, load: &mut Load) -> Result<(), SysError> {
-        let flows = self.make_room(group, incoming, load)?;
-        if self.shrink_after_low_load(group, flows, &mut load.low_load)? {
-            // Shrinking has restricted the number of new flows that the programs accept, and this renews it.
+        let needed_flows = self.make_room(group, incoming, load)?;
+        if self.shrink_after_low_load(group, needed_flows, &mut load.low_load)? {
+            // Shrinking has lowered the number of new flows that the programs accept. `make_room` recomputes that
+            // quota.
             self.make_room(group, incoming, load)?;
         }
         Ok(())
@@ -337,8 +352,10 @@ impl FlowTables {
         let limits = lock(&self.limits).clone();
         let pins = lock(&self.pins).clone();
 
+        // This is `None` while the tables can still grow.
         let usable_entries = self.usable_entries_at_full_size(group, &limits);
-        // The sweep may miss the flows that begin while it runs, so the budget must count from before it.
+        // Read the counter of new flows before scanning the tables ("sweep"). The scan may miss the flows that begin
+        // while it runs, and they must count against the budget.
         let count_before_sweep = self.read_new_flow_counter(group)?.count;
         let stored_flows = self.sweep_and_count(group, usable_entries, load)?;
 
@@ -350,7 +367,7 @@ impl FlowTables {
         grow_tables(&growing, pins.as_deref(), before_copy)?;
 
         // Log one line for the whole group, and none if the tables have grown without any flows.
-        if demand.total() > 0
+        if demand.needed_flows() > 0
             && let Some((table, entries)) = growing.first()
         {
             info!(table = table.spec.name, entries, "grew a flow table");
@@ -360,7 +377,7 @@ impl FlowTables {
         if group == Group::Flows4 {
             self.renew_cache(stored_flows);
         }
-        Ok(demand.total())
+        Ok(demand.needed_flows())
     }
 
     /// The number of records that fit into a group's main table without evictions; `None` while it can still grow.
@@ -431,7 +448,7 @@ impl FlowTables {
             Group::Clients | Group::Rates | Group::Fragments => return Ok(0),
         };
 
-        self.groups[group as usize].open.store(count.open, Ordering::Relaxed);
+        self.groups[group as usize].open_flow_count.store(count.open, Ordering::Relaxed);
         if count.evicted > 0 {
             self.record_evictions(group, count.evicted);
         }
@@ -449,32 +466,33 @@ impl FlowTables {
         self.sweeper.sweep(&flows, usable_entries, &mut load.eviction_detector)
     }
 
-    /// Removes the unneeded records of the flows to local backends, and counts the rest. These flows have one table for
-    /// the clients' direction and one for the replies; the result's `stored` is the count of the fuller one.
+    /// Removes the unneeded records of the flows to local backends, and counts the rest. A flow has a record in each of
+    /// two tables, one for each direction. The result's `stored` is the higher of the two counts.
     ///
     /// `usable_entries` is the number of records that fit without evictions, or `None` while the tables can grow.
+    /// `load` carries measurements from one sweep to the next.
     fn sweep_local_flows<V: Version>(
         &self,
         usable_entries: Option<u32>,
         load: &mut Load,
     ) -> Result<Count, SysError> {
         // Age the idle connections first, so that the sweep finds those that have timed out.
-        self.advance_idle_time::<V>(&mut load.idle_until)?;
+        self.advance_idle_time::<V>(&mut load.idle_time_counted_until)?;
 
         let flows = LocalFlows::<V>::new(self)?;
         let count_before_sweep = self.read_new_flow_counter(V::FLOWS)?.count;
         let swept = self.sweeper.sweep(&flows, usable_entries, &mut load.eviction_detector)?;
 
-        // Reply records beyond the expected number suggest orphans, which have lost their flow. Flows that began during
-        // the sweep have reply records too.
+        // Each stored flow should have one reply record, and so should each that began meanwhile. If there are clearly
+        // more, remove those whose flow is gone.
         let begun_during_sweep =
             flows_since(&self.read_new_flow_counter(V::FLOWS)?, count_before_sweep);
         let expected_replies = swept.stored.saturating_add(begun_during_sweep);
         let stored_replies = flows.sweep_replies(expected_replies)?;
 
         // The caller accounts for those new flows separately, so they are left out of the result.
-        let earlier_replies = stored_replies.saturating_sub(begun_during_sweep);
-        Ok(Count { stored: swept.stored.max(earlier_replies), ..swept })
+        let replies_without_new_flows = stored_replies.saturating_sub(begun_during_sweep);
+        Ok(Count { stored: swept.stored.max(replies_without_new_flows), ..swept })
     }
 
     /// Adds the time that has passed since `counted_until` to the idle time of all open connections, and sets
@@ -508,8 +526,8 @@ impl FlowTables {
         idle::add_idle_time::<V>(self.established::<V>(), timeouts, interval)
     }
 
-    /// Removes the expired UDP records from the table of strays, and counts the remaining records. A stray says on
-    /// which peer a flow lives.
+    /// Sweeps the table of flows that peers have reported as their own ("strays"): removes the expired UDP records, and
+    /// counts the others.
     ///
     /// The result's `open` counts only UDP sessions, because it serves to limit their share of the table.
     fn sweep_strays<V: Version>(&self) -> Result<Count, SysError> {
@@ -534,11 +552,12 @@ impl FlowTables {
     }
 
     /// Counts established flows that a full table has evicted. Logs a warning, unless there was another eviction within
-    /// the last [`EVICTION_WARNING`].
+    /// the last [`EVICTION_WARNING_DURATION`].
     fn record_evictions(&self, group: Group, flows: u64) {
         // The key under `limits` in the configuration that the operator should raise.
         let limit = if matches!(group, Group::Nat4 | Group::Nat6) { "nat" } else { "flows" };
-        if self.eviction_warning().is_none() {
+        let has_warned_recently = self.eviction_warning().is_some();
+        if !has_warned_recently {
             warn!(flows, "{}", eviction_message(limit));
         }
 
@@ -563,12 +582,12 @@ impl FlowTables {
         let counter = self.read_new_flow_counter(group)?;
         let demand = load.record_check(&counter, stored);
 
-        // `is_limited` is no boolean. It selects which flows use up the budget.
-        let counting_mode = budget.is_limited;
+        let Budget { is_limited: counting_mode, limit: counter_limit, .. } = budget;
         let is_budget_enforced = counting_mode != COUNTS_NOTHING;
-        let flows_over_limit: Option<u32> = counter.beyond(budget.limit);
-        let has_reached_limit = flows_over_limit.is_some();
+        // `beyond` is `None` while the counter is below the limit.
+        let has_reached_limit = counter.beyond(counter_limit).is_some();
         if is_budget_enforced && has_reached_limit {
+            // The programs have stopped accepting flows, so the real number is unknown.
             return Ok(Demand { recent: Demand::OVERRUN, ..demand });
         }
         Ok(demand)
@@ -578,11 +597,12 @@ impl FlowTables {
         Ok(sys::lookup(self.new_flows.as_fd(), "NEW_FLOWS", &(group as u32))?.unwrap_or_default())
     }
 
-    /// Renews a group's budget, which is the number of flows that may begin before the agent must make room again: by
-    /// growing a table, or, once all have their full size, by sweeping out old records.
+    /// Renews the budget of a group of flow tables: the number of new flows that the programs accept before the agent
+    /// must make room again. The agent makes room by growing a table or, at full size, by removing old records
+    /// ("sweep").
     ///
-    /// `count_before_sweep` is the value that the programs' counter of new flows had when the last sweep began.
-    /// `demand` has the flows that need room: those that the sweep has left (`stored`), and the recently begun ones.
+    /// `count_before_sweep` is the programs' counter of new flows at the start of the last sweep. `demand` has the
+    /// flows that need room.
     fn renew_budget(
         &self,
         group: Group,
@@ -612,15 +632,16 @@ impl FlowTables {
         };
 
         // Once the half-open table has its full size, count a flow only when its handshake completes. A SYN flood fills
-        // only that table, so a check could not make more room for it.
+        // only that table, and waking the agent would not make more room there.
         let has_half_open_table = matches!(group, Group::Flows4 | Group::Flows6);
         let counting_mode =
             if has_half_open_table && !half_open_can_grow { COUNTS_CONFIRMED } else { COUNTS_NEW };
         self.renew_budget_until_growth(group, capacity, flows, counting_mode)
     }
 
-    /// Renews the budget of new flows for a group that holds `flows`, has room for `capacity`, and can still grow. The
-    /// budget limits the flows that the programs add before the next check; the agent gets a separate allowance.
+    /// Renews the budget of new flows for a group of flow tables that can still grow. The tables hold `flows` and have
+    /// room for `capacity`. The budget says after how many new flows the programs wake the agent, and after how many
+    /// they stop.
     ///
     /// `counting_mode` says which flows use up the budget: [`COUNTS_NEW`] or [`COUNTS_CONFIRMED`].
     fn renew_budget_until_growth(
@@ -637,14 +658,14 @@ impl FlowTables {
         let min_flows_between_checks = capacity / CHECKS_PER_CAPACITY;
         let until_check = until_growth.max(min_flows_between_checks);
 
-        // When their counter of new flows reaches `threshold`, the programs wake the agent. At `limit`, they accept no
-        // further flows. A limit of zero flows would refuse all, so in that case the budget is not enforced.
         let count = self.read_new_flow_counter(group)?.count;
+        // Without any room, the limit would refuse every new flow. It is then switched off.
+        let enforced_counting_mode = if remaining > 0 { counting_mode } else { COUNTS_NOTHING };
+        // At `threshold`, the programs wake the agent. At `limit`, they accept no further flows.
         let budget = Budget {
             threshold: count.wrapping_add(until_check.min(remaining)),
             limit: count.wrapping_add(remaining),
-            // This field is no boolean, but the counting mode.
-            is_limited: if remaining > 0 { counting_mode } else { COUNTS_NOTHING },
+            is_limited: enforced_counting_mode,
         };
 
         // The agent inserts flows too, such as those that peers report. The programs do not count those.
@@ -652,12 +673,15 @@ impl FlowTables {
         self.set_budget(group, budget, agent_allowance)
     }
 
-    /// Renews the budget of new flows for a group whose tables cannot grow any more, so that the agent is woken in time
-    /// to sweep out old records. The group held `flows` when the programs' counter of new flows was at `count`.
+    /// Renews the budget of new flows for a group of flow tables at their full size, so that the agent is woken in time
+    /// to remove old records ("sweep").
+    ///
+    /// The last sweep left `flows` in the tables. `count_before_sweep` is the programs' counter of new flows at its
+    /// start.
     fn renew_budget_until_sweep(
         &self,
         group: Group,
-        count: u32,
+        count_before_sweep: u32,
         flows: u32,
     ) -> Result<(), SysError> {
         /// A limit that is never reached between two checks. It is not `u32::MAX`, because the counter wraps.
@@ -675,8 +699,9 @@ impl FlowTables {
         let capacity = sizes::usable_entries(table.max_entries()) / table.spec.entries_per_flow;
         let room = capacity.saturating_sub(flows);
 
-        // A table that is nearly full even after a sweep holds established flows, whose clients and backends may be
-        // long gone. New flows then get no limit, and the kernel evicts the oldest records for them.
+        // A table that is nearly full even after a sweep holds established flows, which may be long dead. They must not
+        // lock new clients out, so new flows get no limit, and the kernel evicts the oldest records for them. The
+        // threshold is half of the usual number of flows between two checks.
         let min_room = capacity / (2 * CHECKS_PER_CAPACITY);
         let is_nearly_full = room <= min_room;
         let until_limit = if is_nearly_full { UNREACHABLE } else { room };
@@ -688,9 +713,9 @@ impl FlowTables {
 
         // At `threshold`, the programs wake the agent. At `limit`, they accept no further flows.
         let budget = Budget {
-            threshold: count.wrapping_add(until_check),
-            limit: count.wrapping_add(until_limit),
-            // This field is no boolean, but selects which flows use up the budget.
+            threshold: count_before_sweep.wrapping_add(until_check),
+            limit: count_before_sweep.wrapping_add(until_limit),
+            // This selects which flows use up the budget.
             is_limited: counting_mode,
         };
 
@@ -705,9 +730,17 @@ impl FlowTables {
         self.set_budget(group, Budget::default(), agent_allowance)
     }
 
-    /// Sets the programs' budget, and the number of flows that the agent itself may add before the next check.
-    fn set_budget(&self, group: Group, budget: Budget, allowance: u32) -> Result<(), SysError> {
-        self.groups[group as usize].allowance.store(allowance.into(), Ordering::Relaxed);
+    /// Sets how many flows may be added to a group of tables before they must be checked for room: `budget` for the
+    /// eBPF programs, and `agent_allowance` for the flows that the agent inserts itself.
+    fn set_budget(
+        &self,
+        group: Group,
+        budget: Budget,
+        agent_allowance: u32,
+    ) -> Result<(), SysError> {
+        self.groups[group as usize]
+            .agent_allowance
+            .store(agent_allowance.into(), Ordering::Relaxed);
         sys::update(self.budgets.as_fd(), "BUDGETS", &(group as u32), &budget)
     }
 }
@@ -731,6 +764,7 @@ fn grow_tables(
 
 /// The number of flows that have begun since the programs' wrapping counter had the value `earlier_count`.
 fn flows_since(counter: &NewFlows, earlier_count: u32) -> u32 {
+    // `beyond` is the wrapping difference. It is `None` if that is negative, and then no flows count as begun.
     counter.beyond(earlier_count).unwrap_or(0)
 }
 

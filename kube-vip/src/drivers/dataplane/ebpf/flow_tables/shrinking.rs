@@ -65,33 +65,35 @@ impl FlowTables {
         }
 
         if low_load.is_none() {
-            // Remember the records that never time out, to see at the end of the period which of them are unused.
+            // Some records, such as half-open flows, are never expired. Remember them, to see later which are unused.
             *low_load = Some(LowLoadPeriod::begin(self.table_without_expiry(group))?);
         }
+        // Such a record is assumed to be needed for one minute.
         let period_length = LIFETIME;
         let Some(ended_period) = low_load.take_if(|period| period.since.elapsed() >= period_length)
         else {
             return Ok(false);
         };
 
-        // A flood leaves records that never time out. Remove those that have not changed during the whole period.
+        // A flood leaves many of those behind. Remove the ones that have not changed during the whole period.
         self.remove_abandoned_records(group, &ended_period)?;
         let stored_flows = self.flows_in_fullest_table(group)?;
         self.shrink(group, flows.max(stored_flows))?;
         Ok(true)
     }
 
-    /// Shrinks those of a group of related flow tables that are too large for `flows`, unless a new burst has filled
-    /// them meanwhile.
+    /// Shrinks each table of `group` that is too large for `flows`, unless a new burst has filled the group meanwhile.
+    ///
+    /// This lowers the number of new flows that the programs accept, even if it then shrinks nothing. The caller must
+    /// raise that number again.
     fn shrink(&self, group: Group, flows: u32) -> Result<(), SysError> {
         let shrinking = self.oversized_tables(group, flows);
         let capacities =
             shrinking.iter().map(|(table, new_entries)| new_entries / table.spec.entries_per_flow);
         let Some(new_capacity) = capacities.min() else { return Ok(()) };
 
-        // First limit the new flows that the programs accept (their budget) to what the smaller maps can take.
-        // `max_flows` is the load at which those would have to grow again. With `COUNTS_NEW`, a flow counts from its
-        // first packet.
+        // First limit the new flows that the programs accept to what the smaller maps can take. `max_flows` is the load
+        // at which those would have to grow again. `COUNTS_NEW` makes every new flow count, even a half-open one.
         let max_flows = sizes::max_load(new_capacity);
         self.renew_budget_until_growth(group, new_capacity, max_flows, COUNTS_NEW)?;
         // A burst may have come just before the budget was lowered.
@@ -125,10 +127,11 @@ impl FlowTables {
         for table in self.tables(group) {
             let needed = sizes::entries(group, table.spec, &limits, flows.saturating_mul(HEADROOM));
 
-            // `needed` never exceeds the configured maximum. A table above that maximum shrinks only if the load is
-            // low, and not merely because of its size.
+            // `needed` is capped at the configured maximum, so a table above that would always seem oversized. Capping
+            // its size too lets it shrink only under low load.
             let max_size = sizes::full_size(group, table.spec, &limits);
-            if needed < table.max_entries().min(max_size) {
+            let capped_size = table.max_entries().min(max_size);
+            if needed < capped_size {
                 tables.push((table, needed));
             }
         }
@@ -144,7 +147,7 @@ impl FlowTables {
         Ok(flows)
     }
 
-    /// The group's table whose records the periodic sweep does not expire, if it has one.
+    /// Returns the group's table in which the periodic sweep expires no records, if it has one.
     fn table_without_expiry(&self, group: Group) -> Option<&FlowTable> {
         match group {
             Group::Flows4 => Some(self.half_open::<V4>()),

@@ -14,11 +14,11 @@ use crate::linux::memory;
 const SMALL_CAPACITY: u32 = 16384;
 
 /// Flows that are never confirmed enlarge the tables of established flows only as this many would.
-const MAX_UNCONFIRMED: u32 = SMALL_CAPACITY / 4;
+const SYN_FLOOD_ALLOWANCE: u32 = SMALL_CAPACITY / 4;
 
 /// A large half-open table has room for at least one in this many of all flows, which gives it half the capacity of the
 /// other tables. A smaller one would have the agent check all tables more often.
-const HALF_OPEN_SHARE: u32 = 3;
+const HALF_OPEN_DIVISOR: u32 = 3;
 
 /// Clients of rate-limited frontends.
 const MAX_RATE_LIMITED_CLIENTS: u32 = 16384;
@@ -30,7 +30,7 @@ const MEMORY_PER_FACTOR: u64 = 256 << 20;
 const MAX_MEMORY_FACTOR: u64 = 4;
 
 /// Without a tighter limit, the agent assumes that one part in this many of the host's memory is its own.
-const HOST_SHARE: u64 = 4;
+const HOST_MEMORY_DIVISOR: u64 = 4;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Spec {
@@ -109,7 +109,8 @@ fn max_capacity(group: Group, spec: Spec, limits: &Limits) -> u32 {
     }
 }
 
-/// The number of flows above which a table grows.
+/// The number of flows above which a table grows: three eighths of its capacity, or a quarter for a small table. The
+/// rest is for the flows that begin while it grows, and those weigh more in a small table.
 pub(super) fn max_load(capacity: u32) -> u32 {
     if capacity <= SMALL_CAPACITY { capacity / 4 } else { capacity / 8 * 3 }
 }
@@ -129,7 +130,8 @@ impl Demand {
     /// The value of `recent` if flows have begun faster than the agent could make room for them.
     pub(super) const OVERRUN: u32 = u32::MAX;
 
-    /// Adds flows that the agent itself is about to store.
+    /// Adds flows that the agent itself is about to store. They are added to all three counts (stored, recently begun,
+    /// and possibly half-open), so that each table gets room for them.
     pub(super) fn plus_incoming(self, incoming: u32) -> Self {
         Self {
             stored: self.stored.saturating_add(incoming),
@@ -138,38 +140,44 @@ impl Demand {
         }
     }
 
-    pub(super) fn total(self) -> u32 {
+    /// The number of flows that need room: those in the tables, or those that began recently if they are more. The two
+    /// sets overlap, so they are not added.
+    pub(super) fn needed_flows(self) -> u32 {
         self.stored.max(self.recent)
     }
 
     /// The number of flows for which the table `spec` needs room, given its present `capacity`.
     ///
-    /// Most tables need room for all stored or recently begun flows. But recent flows may be a SYN flood. The tables of
-    /// established flows therefore get room for at most [`MAX_UNCONFIRMED`] recent ones. The table of half-open flows
-    /// has a rule of its own.
+    /// Most tables need room for all stored or recently begun flows. But recent flows may be a SYN flood, so the tables
+    /// of established flows get room for at most [`SYN_FLOOD_ALLOWANCE`] of them. The table of half-open flows has a
+    /// rule of its own.
     pub(super) fn for_table(self, group: Group, spec: Spec, capacity: u32) -> u32 {
         if is_half_open(group, spec) {
             return self.for_half_open_table();
         }
 
         let holds_only_established_flows = matches!(group, Group::Flows4 | Group::Flows6);
-        // `OVERRUN` means that flows begin faster than the agent can follow. If this table is half full too, they are
-        // no SYN flood, because only completed handshakes are stored.
+        // `OVERRUN` means that flows begin faster than the agent can make room. Only completed handshakes are stored,
+        // so a table that is over half full shows that this burst is no SYN flood.
         let is_burst_of_connections = self.recent == Self::OVERRUN && self.stored > capacity / 2;
         if !holds_only_established_flows || is_burst_of_connections {
-            return self.total();
+            return self.needed_flows();
         }
-        self.stored.max(self.recent.min(MAX_UNCONFIRMED))
+        self.stored.max(self.recent.min(SYN_FLOOD_ALLOWANCE))
     }
 
     /// The number of flows for which the table of half-open flows needs room. Completed handshakes leave that table, so
-    /// it needs room for all flows only while they are few, or begin faster than the agent can follow.
+    /// it usually needs room for only a part of all flows.
     fn for_half_open_table(self) -> u32 {
-        let total = self.total();
-        if total <= MAX_UNCONFIRMED || self.recent == Self::OVERRUN {
+        let total = self.needed_flows();
+        let are_flows_few = total <= SYN_FLOOD_ALLOWANCE;
+        let has_run_out_of_room = self.recent == Self::OVERRUN;
+        if are_flows_few || has_run_out_of_room {
             return total;
         }
-        self.unconfirmed.max(total / HALF_OPEN_SHARE).max(MAX_UNCONFIRMED)
+        let half_open_flows = self.unconfirmed;
+        let minimum = (total / HALF_OPEN_DIVISOR).max(SYN_FLOOD_ALLOWANCE);
+        half_open_flows.max(minimum)
     }
 }
 
@@ -187,8 +195,8 @@ pub(super) fn max_flows(limits: &Limits) -> u32 {
         return limits.flows;
     }
 
-    // The factor is 1, 2 or 4. It says how often the memory suffices for the default limit, so it is not applied to a
-    // higher one.
+    // The memory suffices for 1, 2 or 4 times the default limit. So multiply at most that default, even if a higher
+    // limit is configured.
     let base_limit = limits.flows.min(Limits::default().flows);
     let limit_by_memory = base_limit * *MEMORY_FACTOR;
     limits.flows.max(limit_by_memory)
@@ -197,10 +205,10 @@ pub(super) fn max_flows(limits: &Limits) -> u32 {
 /// The factor by which the available memory allows raising the limit of flows: 1, 2 or 4. `root` is the directory that
 /// contains `proc` and `sys`.
 fn memory_factor(root: &Path) -> u32 {
-    let share = memory::total(root).unwrap_or(0) / HOST_SHARE;
+    let share = memory::total(root).unwrap_or(0) / HOST_MEMORY_DIVISOR;
     let available = share.min(memory::cgroup_limit(root).unwrap_or(u64::MAX));
     let factor = (available / MEMORY_PER_FACTOR).clamp(1, MAX_MEMORY_FACTOR);
-    // Round down to a power of two, because the number of a hash map's buckets is one.
+    // Round down to a power of two, because a hash map's bucket count is always a power of two.
     1 << factor.ilog2()
 }
 
@@ -270,7 +278,7 @@ mod tests {
                 .map(|spec| demand.for_table(Group::Flows4, *spec, SMALL_CAPACITY))
         };
 
-        assert_eq!(parts(100, u32::MAX), [MAX_UNCONFIRMED, u32::MAX]);
+        assert_eq!(parts(100, u32::MAX), [SYN_FLOOD_ALLOWANCE, u32::MAX]);
         assert_eq!(parts(5000, 50_000), [5000, 50_000]);
         assert_eq!(parts(12_000, u32::MAX), [u32::MAX, u32::MAX]);
     }
@@ -285,7 +293,7 @@ mod tests {
             size(demand.for_table(Group::Flows4, spec, SMALL_CAPACITY))
         };
 
-        assert_eq!(size_for(10_000, 10_000, 50), size(MAX_UNCONFIRMED));
+        assert_eq!(size_for(10_000, 10_000, 50), size(SYN_FLOOD_ALLOWANCE));
         assert_eq!(size_for(0, 10_000, 10_000), size(10_000));
         assert_eq!(size_for(10_000, Demand::OVERRUN, 50), size(u32::MAX));
         // A small table needs its room for the flows that begin while it grows.

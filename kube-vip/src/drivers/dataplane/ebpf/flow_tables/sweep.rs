@@ -61,7 +61,7 @@ struct Candidate<S: ClassifiedTable> {
     value: S::Value,
 }
 
-/// One pass over a table. The fingerprints are collected only if it cannot grow.
+/// One pass over a table. The fingerprints are complete only if it cannot grow.
 struct Scan<S: ClassifiedTable> {
     counts: ClassCounts,
     removable: Vec<Candidate<S>>,
@@ -88,20 +88,21 @@ impl Sweeper {
             all_fingerprints,
             connection_fingerprints,
         } = self.scan(table, cannot_grow)?;
-        let usable_entries = usable_entries.unwrap_or(u32::MAX);
+        // A table that can still grow has no limit.
+        let record_limit = usable_entries.unwrap_or(u32::MAX);
 
         // The kernel evicts silently. In a full table, the established flows that have vanished count as evicted.
-        let is_overfull = records_by_class.total() > usable_entries;
+        let is_overfull = records_by_class.total() > record_limit;
         let evicted_by_kernel =
             if is_overfull { eviction_detector.count_missing(all_fingerprints) } else { 0 };
 
-        // Collect the established flows for the next sweep. They are all TCP and SCTP connections, and the surviving
-        // UDP sessions, which `remove_least_valuable` appends.
+        // Remove the expired records, and any that must make room. Remember the established flows for the next sweep:
+        // every TCP or SCTP connection, plus the UDP sessions that `remove_least_valuable` keeps and appends.
         let mut established_fingerprints = connection_fingerprints;
         let removed_sessions = remove_least_valuable(
             table,
             removable,
-            usable_entries,
+            record_limit,
             &mut records_by_class,
             &mut established_fingerprints,
         )?;
@@ -110,16 +111,16 @@ impl Sweeper {
         let entries_per_flow = table.flow_table().spec.entries_per_flow;
         Ok(Count {
             stored: records_by_class.total() / entries_per_flow,
-            open: records_by_class.open() / entries_per_flow,
+            open: records_by_class.open_count() / entries_per_flow,
             evicted: (evicted_by_kernel + removed_sessions).div_ceil(entries_per_flow.into()),
         })
     }
 
     /// Reads a flow table once, counts its records by class, and lists those that may be removed.
     ///
-    /// While the table can grow, only expired records may be removed. Once it `cannot_grow`, all records may, except
-    /// those of established TCP and SCTP connections. The fingerprints of all flows are then collected too, to detect
-    /// evictions by the kernel.
+    /// While the table can grow, only expired records are listed and fingerprinted. Once it `cannot_grow`, all records
+    /// are fingerprinted, to detect evictions by the kernel. All may then be removed, except established TCP and SCTP
+    /// connections.
     fn scan<S: ClassifiedTable>(&self, table: &S, cannot_grow: bool) -> Result<Scan<S>, SysError> {
         let mut scan = Scan {
             counts: ClassCounts::default(),
@@ -138,8 +139,8 @@ impl Sweeper {
                 let Classification { flow, last_used, .. } = classification;
 
                 scan.counts.add(class);
-                let is_only_counted = !cannot_grow && class != Class::Expired;
-                if is_only_counted {
+                let needs_fingerprint = cannot_grow || class == Class::Expired;
+                if !needs_fingerprint {
                     continue;
                 }
 
@@ -155,9 +156,9 @@ impl Sweeper {
         Ok(scan)
     }
 
-    /// The class of a record, corrected for session affinity, which learns a client's last backend even from a finished
-    /// flow. An expired record that affinity may still need counts as merely closed, so that it is removed only if room
-    /// is needed.
+    /// Returns a record's class, which decides how early it is removed. Session affinity reads a client's last backend
+    /// even from an expired record. If it may still need this one, the class becomes `Closed`, which is removed only
+    /// for room.
     ///
     /// `affinity_by_frontend` caches which frontends have session affinity, by address and IP protocol.
     fn class_with_affinity(

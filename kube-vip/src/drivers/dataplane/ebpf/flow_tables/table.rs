@@ -186,7 +186,8 @@ impl FlowTable {
         let what = self.spec.name;
         let template = MapTemplate::of(self.current().map().as_fd(), what)?;
 
-        // `Length` concerns only arrays. A hash map of any size fits into the outer map without a flag.
+        // `Length::Fixed` just creates the map without `BPF_F_INNER_MAP`. Only arrays need that flag to vary in size,
+        // and this is a hash map.
         let map = template.create(entries, sys::Length::Fixed)?;
 
         if let Some(pins) = pins {

@@ -20,21 +20,21 @@ fn is_newer(start: u32, other_start: u32) -> bool {
     start != 0 && other_start != 0 && start > other_start.saturating_add(AGE_TOLERANCE)
 }
 
-/// Calls `each(record, is_proxied)` for every open flow in `map`. `is_proxied` is true if the flow was left to the
-/// service proxy, such as kube-proxy.
+/// Calls `each(flow_with_start_time, is_proxied)` for every open flow in `map`. `is_proxied` is true if the flow was
+/// left to the service proxy, such as kube-proxy.
 pub(super) fn visit_open<V: Version>(
     map: &FlowTable,
     each: &mut impl FnMut(Recorded, bool),
 ) -> Result<(), SysError> {
     map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
-        for (key, endpoint) in keys.iter().zip(values) {
-            if let Some(since) = V::start_time_if_open(endpoint) {
+        for (key, record) in keys.iter().zip(values) {
+            if let Some(since) = V::start_time_if_open(record) {
                 let flow = flow::<V>(key);
-                let server = V::address(endpoint);
-                // The service proxy's flows are recorded with the VIP as their backend. So are the flows that our own
-                // netfilter rules translate. Those have the flag `UNTRANSLATED`, which means "not by the eBPF
-                // programs".
-                let is_proxied = server == flow.vip && V::flags(endpoint) & UNTRANSLATED == 0;
+                let server = V::address(record);
+                // Two kinds of flows are recorded with the VIP as their backend: the service proxy's, and those that
+                // our own netfilter rules translate. The flag `UNTRANSLATED` marks only the second kind.
+                let uses_our_netfilter_rules = V::flags(record) & UNTRANSLATED != 0;
+                let is_proxied = server == flow.vip && !uses_our_netfilter_rules;
                 each(Recorded { flow, since }, is_proxied);
             }
         }
@@ -60,16 +60,18 @@ pub(super) fn visit_with_backend<V: Version>(
     backend_lookup: &Servers<'_>,
     each: &mut impl FnMut(&Flow, SocketAddr, u32),
 ) -> Result<(), SysError> {
-    map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
-        for (key, record) in keys.iter().zip(values) {
-            if let Some((backend, stamp)) = backend_lookup.of::<V>(record) {
+    map.read_batches(|keys: &[V::Tuple], records: &[V::Endpoint]| {
+        for (key, record) in keys.iter().zip(records) {
+            let backend_and_timestamp = backend_lookup.of::<V>(record);
+            if let Some((backend, stamp)) = backend_and_timestamp {
                 each(&flow::<V>(key), backend, stamp);
             }
         }
     })
 }
 
-/// Stores the `reported` flows as "strays": records that lead their packets to the peer `node`.
+/// Stores the flows that the peer `node` has `reported` as its own, so that the programs forward their packets there.
+/// Each `Recorded` is a flow with its start time.
 ///
 /// Clients reuse ports, so a report may have the key of a flow that is known here or on another peer. If the known flow
 /// began later, the report is not stored, and the known flow is returned. If a local flow began earlier, it is removed.
@@ -98,8 +100,8 @@ pub(super) fn put_strays<'a, V: Version>(
             conflicts.local_start.is_some_and(|local_start| is_newer(since, local_start));
         if supersedes_local_flow {
             tables.established::<V>().remove(&key)?;
-            // The flow cache may still have a copy of the removed flow. Pausing invalidates the cached connections, and
-            // the next check of the flow tables resumes the cache.
+            // The flow cache may still have a copy of the removed flow. Pausing the cache invalidates it, and the task
+            // that resizes the flow tables resumes the cache later.
             tables.cache.pause()?;
         }
         keys.push(key);
@@ -110,10 +112,10 @@ pub(super) fn put_strays<'a, V: Version>(
     Ok(newer_known_flows)
 }
 
-/// Stores a "stray": a record that redirects the packets of the `reported` flow to the peer `node`. This is for reports
-/// that the caller cannot verify, so they never replace a flow on this host or on another peer.
+/// Records that the peer `node` has the `reported` flow, so that the programs forward its packets there. This is for
+/// reports that the caller cannot verify, so they never replace a flow on this host or on another peer.
 ///
-/// If there is such a flow, returns [`Put::Kept`] ("not stored"), together with that flow if it is newer.
+/// If such a flow exists, it is kept, and the result is [`Put::Kept`]. The result includes that flow if it is newer.
 pub(super) fn offer_stray<V: Version>(
     tables: &FlowTables,
     reported: &Recorded,
@@ -134,10 +136,10 @@ pub(super) fn offer_stray<V: Version>(
     Ok((Put::Written, None))
 }
 
-/// Stores a "stray": a record that redirects a UDP session's packets to the peer `node`. If `ends_local_flow`, also
-/// removes a flow with the same key on this host.
+/// Records that the peer `node` has a UDP session, so that the programs forward its packets there. If
+/// `ends_local_flow`, also removes a flow with the same key on this host.
 ///
-/// If the table of strays has no room, changes nothing and returns [`Put::Kept`] ("not stored").
+/// If there is no room for the record, the tables are kept as they are, and the result is [`Put::Kept`].
 pub(super) fn put_udp_stray<V: Version>(
     tables: &FlowTables,
     flow: &Flow,
@@ -177,8 +179,9 @@ pub(super) fn offer_udp_stray<V: Version>(
     put_udp_stray::<V>(tables, flow, node, ends_local_flow)
 }
 
-/// Visits the strays, the flows that peers have reported as their own, each with that peer's index into `NODES`.
-pub(super) fn strays<V: Version>(
+/// Calls `each(flow, node)` for every flow that a peer has reported as its own. `node` is that peer's index into
+/// `NODES`.
+pub(super) fn for_each_stray<V: Version>(
     tables: &FlowTables,
     each: &mut impl FnMut(Flow, u32),
 ) -> Result<(), SysError> {
@@ -198,6 +201,7 @@ pub(super) fn stray_node<V: Version>(
     Ok(tables.strays::<V>().lookup::<_, Stray>(&key)?.map(|stray| stray.node))
 }
 
+/// Forgets that a peer has reported `flow` as its own.
 pub(super) fn remove_stray<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<(), SysError> {
     tables.strays::<V>().remove(&V::tuple(flow.client, flow.vip, flow.protocol))
 }
@@ -226,18 +230,18 @@ impl ConflictingStartTimes {
 }
 
 /// Looks for flows that conflict with the one that the peer `node` has reported under `key`. Returns the start time of
-/// such a flow on this host, and of one that another peer has reported.
+/// such a flow on this host, and of one that another peer has reported. The caller uses them to tell which is newest.
 fn conflicting_start_times<V: Version>(
     tables: &FlowTables,
     key: &V::Tuple,
     node: u32,
 ) -> Result<ConflictingStartTimes, SysError> {
-    let endpoint = tables.established::<V>().lookup::<_, V::Endpoint>(key)?;
+    let local_record = tables.established::<V>().lookup::<_, V::Endpoint>(key)?;
 
     // The table of strays holds the flows that peers have reported.
     let peer_report = tables.strays::<V>().lookup::<_, Stray>(key)?;
 
-    let local_start = endpoint.and_then(|endpoint| V::start_time_if_open(&endpoint));
+    let local_start = local_record.and_then(|local_record| V::start_time_if_open(&local_record));
     let remote_start = match peer_report {
         Some(report) if report.node != node => Some(report.since),
         _ => None,

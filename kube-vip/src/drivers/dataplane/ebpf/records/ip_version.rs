@@ -85,9 +85,11 @@ macro_rules! version {
                 (from, to, tuple.protocol as u8)
             }
 
+            /// Builds a flow record that rewrites packets to the address `to`. `stamp` is its timestamp.
             fn endpoint(to: SocketAddr, stamp: u32) -> $endpoint {
                 // The tuple only serves to convert the address to the octets of this IP version.
-                let address = Self::tuple(to, to, 0).destination;
+                let unused_protocol = 0;
+                let address = Self::tuple(to, to, unused_protocol).destination;
                 $endpoint { address, port: to.port(), stamp, ..$endpoint::default() }
             }
 
@@ -171,16 +173,18 @@ version!(V6, Tuple6, Nat6, Endpoint6, Flows6, Strays6, V6, |ip, port| SocketAddr
 .into());
 
 /// The key (backend to client) of the record for a flow's replies, from the flow's own key and record.
-pub(crate) fn reply_key<V: Version>(flow: &V::Tuple, endpoint: &V::Endpoint) -> V::Tuple {
+pub(crate) fn reply_key<V: Version>(flow: &V::Tuple, flow_record: &V::Endpoint) -> V::Tuple {
     let (client, _, protocol) = V::parts(flow);
-    let server = V::address(endpoint);
-    V::tuple(server, V::rewrite_client_port(endpoint, client), protocol)
+    let server = V::address(flow_record);
+    // The backend sees another client port if two connections would have collided there.
+    V::tuple(server, V::rewrite_client_port(flow_record, client), protocol)
 }
 
-/// The key (client to VIP) of the flow to which a reply record belongs. That record has the key `reply` (backend to
-/// client), and holds the VIP and, if it was replaced, the client's original port.
+/// The key (client to VIP) of the flow to which a reply record belongs. `reply` is that record's key (backend to
+/// client).
 pub(crate) fn flow_key<V: Version>(reply: &V::Tuple, reply_record: &V::Endpoint) -> V::Tuple {
     let (_, client, protocol) = V::parts(reply);
+    // The record holds what its packets are rewritten to: the VIP, and the client's original port if that was replaced.
     let vip = V::address(reply_record);
     let original_client = V::rewrite_client_port(reply_record, client);
     V::tuple(original_client, vip, protocol)

@@ -156,7 +156,7 @@ impl Records {
         self.tables.main_table(group)
     }
 
-    /// The current time in `CLOCK` seconds.
+    /// The current time in seconds since boot, which is the unit of the timestamps in flow records.
     pub fn now() -> u32 {
         clock::seconds()
     }
@@ -199,8 +199,8 @@ impl Records {
         }
     }
 
-    /// Points the replies of NAT flows at new next hops, which "lead back" to their clients. Returns the number of
-    /// changed flows.
+    /// Updates the next hops through which the replies of NAT flows reach their clients. Returns the number of changed
+    /// flows.
     ///
     /// `next_hop_by_client` holds `(next_hop, is_routed)` for each client. If `is_routed`, the next hop is a router,
     /// and all other flows that used the client's old router move to the new one too.
@@ -213,23 +213,24 @@ impl Records {
         Ok(ipv4 + ipv6)
     }
 
-    /// Visits the open flows to local backends.
+    /// Calls `each` for every open flow to a local backend, with its start time.
     pub fn flows(&self, mut each: impl FnMut(Recorded)) -> Result<(), SysError> {
-        self.open_flows(|record, _| each(record))
+        self.open_flows(|flow, _is_proxied| each(flow))
     }
 
-    /// Like [`Self::flows`], each with whether it was left to the service proxy.
+    /// Calls `each(flow_with_start_time, is_proxied)` for every open flow to a local backend. `is_proxied` is true if
+    /// the flow was left to the service proxy, such as kube-proxy.
     pub(crate) fn open_flows(&self, mut each: impl FnMut(Recorded, bool)) -> Result<(), SysError> {
         flows::visit_open::<V4>(self.table(Group::Flows4), &mut each)?;
         flows::visit_open::<V6>(self.table(Group::Flows6), &mut each)
     }
 
-    /// Looks up a flow to a local backend, and returns it with its backend and start time.
+    /// Looks up a flow that is delivered to a backend on this host. Returns `(flow, backend, start_time)`.
     pub fn delivery(&self, key: &Key) -> Result<Option<(Flow, SocketAddr, u32)>, SysError> {
-        let servers = Servers::new(&self.backends);
+        let backend_lookup = Servers::new(&self.backends);
         match key {
-            Key::V4(tuple) => flows::get::<V4>(self.table(Group::Flows4), &servers, tuple),
-            Key::V6(tuple) => flows::get::<V6>(self.table(Group::Flows6), &servers, tuple),
+            Key::V4(tuple) => flows::get::<V4>(self.table(Group::Flows4), &backend_lookup, tuple),
+            Key::V6(tuple) => flows::get::<V6>(self.table(Group::Flows6), &backend_lookup, tuple),
         }
     }
 
@@ -242,9 +243,14 @@ impl Records {
         mut each: impl FnMut(&Flow, SocketAddr, u32),
     ) -> Result<(), SysError> {
         if to_local_backends {
-            let servers = Servers::new(&self.backends);
-            flows::visit_with_backend::<V4>(self.table(Group::Flows4), &servers, &mut each)?;
-            return flows::visit_with_backend::<V6>(self.table(Group::Flows6), &servers, &mut each);
+            // Some records hold only their backend's id, which this resolves to an address.
+            let backend_lookup = Servers::new(&self.backends);
+            flows::visit_with_backend::<V4>(self.table(Group::Flows4), &backend_lookup, &mut each)?;
+            return flows::visit_with_backend::<V6>(
+                self.table(Group::Flows6),
+                &backend_lookup,
+                &mut each,
+            );
         }
 
         // Iterate over the NAT flows, which come in batches.
@@ -268,8 +274,11 @@ impl Records {
         flows::visit_with_backend::<V6>(self.tables.half_open::<V6>(), &servers, &mut each)
     }
 
-    /// Stores the flows reported by the peer at index `node` of `NODES`. Clients reuse ports, so an older local flow
-    /// with the same key is removed. Returns the known flows that are newer than the peer's, and so supersede them.
+    /// Records that the peer at index `node` of `NODES` has the `reported` flows, so that the programs forward their
+    /// packets there.
+    ///
+    /// Clients reuse ports, so a known flow may have the same key as a reported one. An older local flow is removed. A
+    /// newer flow stays and is returned, and the report is then not stored.
     pub fn put_strays(&self, reported: &[Recorded], node: u32) -> Result<Vec<Recorded>, SysError> {
         let ipv4 = reported.iter().filter(|record| record.flow.vip.is_ipv4());
         let ipv6 = reported.iter().filter(|record| record.flow.vip.is_ipv6());
@@ -309,8 +318,9 @@ impl Records {
         }
     }
 
-    /// Records that the peer at index `node` of `NODES` has a UDP session, unless the session is already known on this
-    /// host or on a peer.
+    /// Records that the peer at index `node` of `NODES` has a UDP session, and returns [`Put::Written`]. Changes
+    /// nothing and returns [`Put::Kept`] if the session is already known on this host or on a peer, or if there is no
+    /// room.
     pub(crate) fn offer_udp_stray(&self, flow: &Flow, node: u32) -> Result<Put, SysError> {
         match flow.vip.ip() {
             IpAddr::V4(_) => flows::offer_udp_stray::<V4>(&self.tables, flow, node),
@@ -320,8 +330,8 @@ impl Records {
 
     /// Visits the flows that peers have reported, each with the peer's index into `NODES`.
     pub(crate) fn strays(&self, mut each: impl FnMut(Flow, u32)) -> Result<(), SysError> {
-        flows::strays::<V4>(&self.tables, &mut each)?;
-        flows::strays::<V6>(&self.tables, &mut each)
+        flows::for_each_stray::<V4>(&self.tables, &mut each)?;
+        flows::for_each_stray::<V6>(&self.tables, &mut each)
     }
 
     /// Looks up a flow among the "strays", the flows that peers have reported as their own, and returns that peer's
@@ -355,7 +365,8 @@ impl Records {
         self.tables.is_migrating()
     }
 
-    /// The number of NAT changes lost because the ring buffer was full.
+    /// The number of changes to NAT flows that the programs could not tell the agent, because their ring buffer was
+    /// full.
     pub fn untold(&self) -> u64 {
         self.counter(Reason::NatUntold).unwrap_or(0)
     }

@@ -32,8 +32,11 @@ fn lookup<V: Version>(map: &FlowTable, key: &V::Tuple) -> Result<Option<Directio
     Ok(entry.map(|entry| V::direction(&entry)))
 }
 
-/// Assembles both directions of a flow from its client-to-backend entry. `None` for any other entry, for a flow whose
-/// NAT source is not the VIP, and for one that has lost its reply entry.
+/// Assembles both directions of a NAT flow from its client-to-backend entry, `forward`. An entry's `source` and
+/// `destination` are the addresses after rewriting.
+///
+/// Returns `None` for a reply entry, and for a flow that has lost its reply entry. Also skips a flow whose NAT source
+/// is the node's address instead of the VIP, because that cannot survive a failover.
 fn join_with_reply_entry<V: Version>(
     map: &FlowTable,
     key: &V::Tuple,
@@ -234,7 +237,8 @@ impl<V: Version> NatRecords<V> {
         Ok(Put::Written)
     }
 
-    /// Adds both entries of the NAT flow. If either key exists already, adds neither and returns [`Put::Kept`].
+    /// Adds both entries of the NAT flow. If either key exists already, the existing entry stays, nothing is added, and
+    /// the result is [`Put::Kept`].
     fn insert(&self, map: &FlowTable) -> Result<Put, SysError> {
         // Claim the NAT port with the reply entry first, or replies could reach another client.
         if !map.insert(&self.reply_key, &self.reply)? {

@@ -32,23 +32,29 @@ impl AbsentNodes {
         Self { without_agent, lost }
     }
 
+    /// Whether the host `node` counts as lost for the frontend `port`: the planner has stopped waiting for it to
+    /// return.
     pub(super) fn is_lost(&self, port: &TransportAddr, node: u32) -> bool {
         self.lost.get(port).is_some_and(|nodes| nodes.contains(&node))
     }
 
-    /// Removes the records of flows that a peer has reported as its own, if their frontend has given that peer up as
-    /// lost.
-    pub(super) fn remove_lost_strays(&self, tables: &FlowTables) -> Result<(), SysError> {
+    /// Forgets the flows that lost peers have reported as their own. A peer is lost if the planner has stopped waiting
+    /// for it to return, which is decided for each frontend.
+    pub(super) fn remove_flows_on_lost_peers(&self, tables: &FlowTables) -> Result<(), SysError> {
         if self.lost.is_empty() {
             return Ok(());
         }
-        self.remove_lost_strays_of::<V4>(tables)?;
-        self.remove_lost_strays_of::<V6>(tables)
+        self.remove_flows_on_lost_peers_for_version::<V4>(tables)?;
+        self.remove_flows_on_lost_peers_for_version::<V6>(tables)
     }
 
-    /// Removes the "strays" (records of flows that a peer has reported as its own) whose frontend has given that peer
-    /// up as lost. Their packets are then no longer forwarded to it.
-    fn remove_lost_strays_of<V: Version>(&self, tables: &FlowTables) -> Result<(), SysError> {
+    /// Forgets the flows of IP version `V` that lost peers have reported as their own, so that their packets are no
+    /// longer forwarded there. A peer is lost if the planner has stopped waiting for it, which is decided for each
+    /// frontend.
+    fn remove_flows_on_lost_peers_for_version<V: Version>(
+        &self,
+        tables: &FlowTables,
+    ) -> Result<(), SysError> {
         tables.strays::<V>().remove_if(|key: &V::Tuple, stray: &Stray| {
             flow::<V>(key).port().is_some_and(|port| self.is_lost(&port, stray.node))
         })

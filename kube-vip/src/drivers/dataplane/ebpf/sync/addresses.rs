@@ -42,26 +42,25 @@ impl VipInputs {
     }
 
     /// Translates the plan of the VIP at `address` into the flags of its entry in the eBPF map `VIPS`.
-    ///
-    /// `held` means that the address is assigned to an interface of this host. A `host_address` is a host's own fixed
-    /// address, which never moves. With [`VIRTUAL`], the programs handle ARP, neighbour discovery and resets instead of
-    /// the kernel.
     fn flags(&self, address: IpAddr, vip: &plan::Vip) -> u32 {
-        // As in Go kube-vip, the kernel handles a routed VIP that is held.
-        let is_left_to_kernel = vip.host_address || (vip.routed && vip.held);
+        let is_assigned_here = vip.held;
+        let allows_only_balanced_ports = vip.guarded;
+        let answers_only_on_own_interface = vip.is_confined;
+
+        // The kernel handles ARP, neighbour discovery and resets for a host's own fixed address. As in Go kube-vip, it
+        // also does for an assigned VIP that is reached by routing. Otherwise the programs do (`VIRTUAL`).
+        let is_left_to_kernel = vip.host_address || (vip.routed && is_assigned_here);
         let mut flags = flag_if(VIRTUAL, !is_left_to_kernel)
             | flag_if(ROUTED, vip.routed)
-            | flag_if(HELD, vip.held)
-            // Only the balanced ports are reachable.
-            | flag_if(GUARDED, vip.guarded)
+            | flag_if(HELD, is_assigned_here)
+            | flag_if(GUARDED, allows_only_balanced_ports)
             | flag_if(VIRTUAL_MAC, vip.has_virtual_mac)
             | flag_if(EGRESS, vip.egress)
-            // Only the interface with the address may answer for it.
-            | flag_if(CONFINED, vip.is_confined);
+            | flag_if(CONFINED, answers_only_on_own_interface);
 
         // These further flags let packets through to the service proxy, such as kube-proxy. They apply only if the
         // VIP's packets are meant to arrive here.
-        if (vip.held || vip.routed)
+        if (is_assigned_here || vip.routed)
             && let Some(proxy_flags) = self.proxy_flags.get(&address)
         {
             flags |= proxy_flags;
@@ -144,9 +143,10 @@ impl MapSync {
         self.update_nat_sources(desired);
 
         let inputs = self.vip_inputs(desired);
+        // The update is incremental unless an input that affects all entries has changed, or the bitmaps were lost.
         let scope = self.vip_scope(maps, &inputs);
         let addresses_to_compare = if scope == Scope::Incremental {
-            distinct_addresses(changed_vips, &new_backends)
+            union_of_addresses(changed_vips, &new_backends)
         } else {
             self.current_and_planned_addresses(&inputs)
         };
@@ -158,8 +158,7 @@ impl MapSync {
         } else {
             let old_and_new_entries = self.vips.iter().chain(&updates);
             self.write_filters(maps, &old_and_new_entries, desired)?;
-            // These bitmaps still have the unwanted addresses, so `remove_vips` must rebuild them. This count exceeds
-            // any threshold for that.
+            // These bitmaps still have the unwanted addresses, so make `remove_vips` rebuild them.
             self.stale_filter_addresses = FORCE_FILTER_REBUILD;
         }
 
@@ -168,10 +167,11 @@ impl MapSync {
         Ok((written, unwanted))
     }
 
-    /// All addresses that have an entry in the eBPF map `VIPS` or should get one, in ascending order.
+    /// All addresses that have an entry in the eBPF map `VIPS` or should get one, in ascending order. That includes
+    /// those of the local backends.
     fn current_and_planned_addresses(&self, inputs: &VipInputs) -> Vec<IpAddr> {
         let addresses = self.vips.keys().chain(inputs.vips.keys()).chain(&inputs.node_addresses);
-        distinct_addresses(addresses, &self.known_local_backends)
+        union_of_addresses(addresses, &self.known_local_backends)
     }
 
     /// Sets the bits in the bitmaps of `FILTER` for `new_backends`, and for those of `changed_vips` that are still
@@ -205,8 +205,8 @@ impl MapSync {
         new
     }
 
-    /// Remembers the node addresses that the plan uses as NAT sources. Addresses from earlier plans are forgotten only
-    /// once the plan has no NAT source ports at all.
+    /// Remembers the node addresses that the plan uses as NAT sources. Those of earlier plans stay, because removed
+    /// backends may still reply to them. They are forgotten only once the plan has no NAT source ports at all.
     fn update_nat_sources(&mut self, desired: &DataPlane) {
         if desired.nat_ports.is_empty() {
             self.nat_sources.clear();
@@ -218,7 +218,7 @@ impl MapSync {
     fn vip_scope(&self, maps: &Maps, inputs: &VipInputs) -> Scope {
         // If the programs took the agent for dead, they have emptied `FILTER` and changed flags in `VIPS`. The agent's
         // copy of `VIPS` is then unreliable, so even entries that seem unchanged must be written.
-        if self.has_lost_filters(maps) {
+        if self.is_address_bitmap_cleared(maps) {
             Scope::Rewrite
         } else if self
             .applied_vip_inputs
@@ -250,11 +250,11 @@ impl MapSync {
         VipChanges { updates: BTreeMap::from_iter(updates), unwanted }
     }
 
-    /// Makes the egress program examine the service proxy's replies at the new frontends that the proxy can serve. It
-    /// examines only replies whose source is in the bitmap of local backends, so the frontends are added there.
+    /// Makes the egress program see the replies that the service proxy (such as kube-proxy) sends from new frontends.
     ///
-    /// The proxy gets a flow if the backend's node has no route to the client. That flow's record stays half-open
-    /// unless the egress program sees a reply, whose source is the frontend's address.
+    /// The proxy serves a flow if the backend's node has no route to the client. The flow's record stays half-open
+    /// until the egress program sees a reply. That program checks only the sources in the bitmap of local backends, so
+    /// the frontends that the proxy can serve are added there.
     pub(super) fn watch_proxy_replies(
         &self,
         maps: &mut Maps,
@@ -303,16 +303,17 @@ impl MapSync {
         Ok(keys.len())
     }
 
-    /// Whether the programs have cleared `FILTER` because they considered the agent dead.
-    fn has_lost_filters(&self, maps: &Maps) -> bool {
+    /// Whether the programs have cleared the bitmap of the addresses that they handle. They do that when they consider
+    /// the agent dead.
+    fn is_address_bitmap_cleared(&self, maps: &Maps) -> bool {
         let filter = maps.filter.get(&filter::ADDRESSES, 0);
         !self.vips.is_empty() && filter.is_ok_and(|filter| filter == Filter::EMPTY)
     }
 
     /// Removes the `unwanted` addresses from the eBPF map `VIPS`.
     ///
-    /// Their bits in the bitmaps of `FILTER` can be cleared only by a rebuild. A stale bit costs the programs only one
-    /// lookup, so with many VIPs the rebuild waits until enough bits are stale.
+    /// The map `FILTER` has bitmaps of these addresses, which let other packets skip the lookup. Only a rebuild can
+    /// clear a bit. A stale bit costs only one lookup, so with many VIPs the rebuild waits until enough are stale.
     pub(super) fn remove_vips(
         &mut self,
         maps: &mut Maps,
@@ -325,7 +326,8 @@ impl MapSync {
             self.vips.remove(address);
         }
 
-        // `add_vips` has already counted the removed addresses in `stale_filter_addresses`.
+        // `stale_filter_addresses` includes these addresses already: it is updated when the plan's changes are
+        // compared.
         let is_small = self.vips.len() < ALWAYS_REBUILD_BELOW;
         let is_stale = self.stale_filter_addresses > self.vips.len() / STALE_RATIO;
         if is_small || is_stale {
@@ -339,10 +341,10 @@ impl MapSync {
     fn vip_inputs(&self, desired: &DataPlane) -> VipInputs {
         VipInputs {
             vips: desired.vips.clone(),
-            owners: self.owners(desired),
+            owners: self.node_ids_by_host(desired),
             // Whether hosts that are unknown here may own VIPs.
             unlisted_owners: desired.unlisted_owners,
-            node_addresses: own_addresses(desired),
+            node_addresses: addresses_reached_by_peers(desired),
             nat_sources: self.nat_sources.iter().copied().collect(),
             probe_port: desired.probe_port,
             // For each address, the flags that let its packets through to the service proxy.
@@ -351,7 +353,7 @@ impl MapSync {
     }
 
     /// The node id of each host; `None` until its next hop is known.
-    fn owners(&self, desired: &DataPlane) -> BTreeMap<Symbol, Option<u32>> {
+    fn node_ids_by_host(&self, desired: &DataPlane) -> BTreeMap<Symbol, Option<u32>> {
         let mut owners = BTreeMap::new();
         for (name, node) in &desired.nodes {
             let is_reachable = node.local || node.hop4.is_some() || node.hop6.is_some();
@@ -415,8 +417,8 @@ impl MapSync {
         bitmap
     }
 
-    /// Builds the bitmap of the destinations whose plain TCP and UDP packets the programs must examine. `vips` are
-    /// entries of the eBPF map `VIPS`, which also has this host's own addresses.
+    /// Builds the bitmap of the destinations whose TCP and UDP packets the programs must examine. `vips` are entries of
+    /// the eBPF map `VIPS`, which also has this host's own addresses.
     ///
     /// VIPs, frontend addresses and NAT sources are covered as a whole. Of the host's other addresses, only the probe
     /// port and the backends' ports are, so that the host's own servers stay fast.
@@ -427,6 +429,7 @@ impl MapSync {
     ) -> Box<Filter> {
         let mut bitmap = Box::new(Filter::EMPTY);
         for (ip, vip) in vips {
+            // This covers the VIPs that are still in the map. The planned ones are added below.
             if vip.flags & VIRTUAL != 0 {
                 Bit::of_ip(*ip).set(&mut bitmap);
             }
@@ -456,7 +459,7 @@ impl MapSync {
 }
 
 /// Merges `addresses` with those of `backends`, in ascending order.
-fn distinct_addresses<'a>(
+fn union_of_addresses<'a>(
     addresses: impl IntoIterator<Item = &'a IpAddr>,
     backends: impl IntoIterator<Item = &'a TransportAddr>,
 ) -> Vec<IpAddr> {
@@ -471,17 +474,17 @@ fn distinct_addresses<'a>(
 /// For each address at which the service proxy (such as kube-proxy) serves a port, the flags in the eBPF map `VIPS`
 /// that let its packets through to that proxy.
 fn proxy_flags(desired: &DataPlane) -> BTreeMap<IpAddr, u32> {
-    let mut all = BTreeMap::new();
+    let mut flags_by_address = BTreeMap::new();
     for port in &desired.service_proxy_ports {
         let (address, ..) = *port;
-        let flags = all.entry(address).or_insert(PROXIED);
-        // `HELD` marks an address as local, so that packets which match no frontend pass to the kernel. The service
-        // proxy needs that for the ports that are not balanced here.
+        let flags = flags_by_address.entry(address).or_insert(PROXIED);
+        // The service proxy needs the packets for ports that are not balanced here. The programs pass such packets to
+        // the kernel only for an address that is assigned to this host, so mark it as one (`HELD`).
         if !desired.frontends.contains_key(port) {
             *flags |= HELD;
         }
     }
-    all
+    flags_by_address
 }
 
 /// Adds new VIPs and local backends to the three bitmaps of `FILTER`, without clearing any bit. The programs skip their
@@ -547,12 +550,13 @@ fn nat_sources(desired: &DataPlane) -> Vec<IpAddr> {
     if !desired.nat_ports.is_empty() {
         sources.extend(local_addresses(desired));
     }
+    // Some NAT next hops are reached from another address of this host, at which their replies arrive.
     sources.extend(desired.hop_sources.values().flatten());
     sources
 }
 
-/// The node addresses that peers use; empty if there are no peers.
-fn own_addresses(desired: &DataPlane) -> Vec<IpAddr> {
+/// This host's own addresses, to which peers send tunnel packets and probes. Empty if there are no peers.
+fn addresses_reached_by_peers(desired: &DataPlane) -> Vec<IpAddr> {
     let has_peers = desired.nodes.values().any(|node| !node.local);
     if !has_peers {
         return Vec::new();

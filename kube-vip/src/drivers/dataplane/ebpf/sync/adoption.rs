@@ -68,7 +68,7 @@ impl Adoption {
             return Ok(());
         }
 
-        // Just after the start, clients still send to this node for those VIPs, so their UDP sessions are adopted too.
+        // Just after the start, clients still send here for the VIPs in `last_owned`. Adopt their UDP sessions too.
         self.last_owned = if is_starting { last_owned.clone() } else { LastOwned::default() };
 
         // Reading all of conntrack is slow, and so gets a limited time in each period.
@@ -95,13 +95,14 @@ impl Adoption {
         new_ports: impl Iterator<Item = TransportAddr>,
         likely_has_connections: impl Fn(&TransportAddr) -> bool,
     ) -> BTreeSet<TransportAddr> {
-        // UDP needs this caution, because old conntrack entries may lead to a deleted Service's Pods.
+        // Skip the other UDP ports. Their conntrack entries may be old, and would send clients to a deleted Service's
+        // Pods.
         let mut ports: BTreeSet<_> = new_ports
             .filter(|port| likely_has_connections(port) || matches!(port, (_, _, Protocol::Tcp)))
             .collect();
 
-        // For many ports, the whole conntrack table is read, which is slow. Once the time budget for that is spent,
-        // a port is examined only if it likely has connections, or had some in the last full read.
+        // With more than a few ports, the whole conntrack table is read, which is slow. Once the time budget for that
+        // is spent, a port is examined only if it likely has connections, or had some in the last full read.
         let is_budget_spent = self.time_spent >= BUDGET;
         if needs_full_read(&ports) && is_budget_spent {
             ports.retain(|port| {
@@ -148,6 +149,8 @@ impl Adoption {
             return Ok(ports_with_flows);
         }
 
+        // If this reads the whole conntrack table, it also notes all ports with connections, as a hint for later
+        // updates.
         for flow in proxied_flows(ports, &mut self.ports_in_last_full_read) {
             // A host that no longer receives the VIP's traffic may still have old conntrack entries for UDP. A record
             // made from one would pull the session here, away from the Pod that serves it now.

@@ -173,7 +173,7 @@ impl MapSync {
         wanted_entries: Vec<Entries>,
     ) -> Result<(), SyncError> {
         for wanted in wanted_entries {
-            self.remove_frontend_affinities(maps, &wanted)?;
+            self.remove_affinities_except(maps, &wanted)?;
         }
 
         self.affinities.written.retain(|_, by_client| !by_client.is_empty());
@@ -183,11 +183,7 @@ impl MapSync {
 
     /// Removes one frontend's entries from the eBPF map `AFFINITIES`, and from its copy in memory, except those of the
     /// `wanted` clients under the frontend's current id.
-    fn remove_frontend_affinities(
-        &mut self,
-        maps: &Maps,
-        wanted: &Entries,
-    ) -> Result<(), SyncError> {
+    fn remove_affinities_except(&mut self, maps: &Maps, wanted: &Entries) -> Result<(), SyncError> {
         let port = wanted.port;
         // A frontend gets a new id when its table size changes. The size is `None` if it has lost session affinity.
         let current_id = wanted.size.and_then(|size| self.frontend_ids.get(&(port, size)));

@@ -10,46 +10,48 @@ use crate::drivers::dataplane::ebpf::tables::{Entry, TableSpec};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct RefCounts {
     /// The frontends that include the backend.
-    all: u32,
+    frontends: u32,
     /// The frontends for which it is down.
     down: u32,
     /// The frontends that send it new flows, or would if it were up.
-    not_draining: u32,
+    active_frontends: u32,
 }
 
 impl RefCounts {
     /// Whether no frontend references the backend.
     pub(super) const fn is_unused(self) -> bool {
-        self.all == 0
+        self.frontends == 0
     }
 
+    /// Whether more than one frontend references the backend.
     pub(super) const fn is_shared(self) -> bool {
-        self.all > 1
+        self.frontends > 1
     }
 
     /// Whether the backend is down for all its frontends, whose health checks may differ.
     pub(super) const fn is_down(self) -> bool {
-        self.down > 0 && self.down == self.all
+        self.down > 0 && self.down == self.frontends
     }
 
-    /// Whether the backend accepts new flows.
+    /// Whether some frontend sends the backend new flows, or would if it were up.
     pub(super) const fn accepts_new_flows(self) -> bool {
-        self.not_draining > 0
+        self.active_frontends > 0
     }
 
     /// Counts a frontend's reference to the backend. A backend that is down gets no new flows, but it is not draining:
     /// it may recover.
     fn add(&mut self, entry: &Entry) {
-        self.all += 1;
+        self.frontends += 1;
         self.down += u32::from(entry.is_down);
-        self.not_draining += u32::from(entry.weight > 0 || entry.is_down);
+        self.active_frontends += u32::from(entry.weight > 0 || entry.is_down);
     }
 
     /// Takes back a frontend's reference to the backend, which [`add`](Self::add) has counted for the same `entry`.
     fn remove(&mut self, entry: &Entry) {
-        self.all -= 1;
+        self.frontends -= 1;
         self.down -= u32::from(entry.is_down);
-        self.not_draining -= u32::from(entry.weight > 0 || entry.is_down);
+        // A backend that is down has no weight, but may recover. So it counts as active, unlike a draining one.
+        self.active_frontends -= u32::from(entry.weight > 0 || entry.is_down);
     }
 }
 
@@ -99,30 +101,30 @@ impl MapSync {
         affected.into_iter().map(|(id, server)| self.with_ref_counts(server, Some(id))).collect()
     }
 
-    /// Counts a reference to each backend in the table `spec` of the frontend `port`, and appends the backends' ids
-    /// and addresses to `affected`.
+    /// Counts a reference to each backend in `spec`, the Maglev table of `frontend`. Appends the backends' ids and
+    /// addresses to `affected`.
     fn add_references(
         &mut self,
-        port: &TransportAddr,
+        frontend: &TransportAddr,
         spec: &TableSpec,
         affected: &mut Vec<(u32, TransportAddr)>,
     ) {
-        let (.., protocol) = *port;
+        let (.., protocol) = *frontend;
         for entry in spec.entries() {
             self.ref_counts_mut(entry.backend).add(&entry);
             affected.push((entry.backend, (entry.address, entry.port, protocol)));
         }
     }
 
-    /// Takes back the reference to each backend in the former table `spec` of the frontend `port`, and appends the
-    /// backends' ids and addresses to `affected`.
+    /// Takes back the reference to each backend in `spec`, the former Maglev table of `frontend`. Appends the backends'
+    /// ids and addresses to `affected`.
     fn remove_references(
         &mut self,
-        port: &TransportAddr,
+        frontend: &TransportAddr,
         spec: &TableSpec,
         affected: &mut Vec<(u32, TransportAddr)>,
     ) {
-        let (.., protocol) = *port;
+        let (.., protocol) = *frontend;
         for entry in spec.entries() {
             self.ref_counts[entry.backend as usize].remove(&entry);
             affected.push((entry.backend, (entry.address, entry.port, protocol)));

@@ -54,7 +54,7 @@ impl MapSync {
     /// left.
     fn write_new_backends(&mut self, maps: &mut Maps, new: &[NewBackend]) -> Result<(), SyncError> {
         for backend in new {
-            if self.backend_ids.take_reused(backend.id) {
+            if self.backend_ids.take_reuse_flag(backend.id) {
                 counters::clear(&mut maps.backend_stats, backend.id);
                 maps.handshakes.remove(backend.id);
             }
@@ -82,15 +82,14 @@ impl MapSync {
         Ok(specs)
     }
 
-    /// Builds the inputs of a frontend's Maglev table from `entries`, which are its reachable backends. If they equal
-    /// the previous inputs, those are shared.
+    /// Builds the inputs of a frontend's Maglev table from `entries`, which are its reachable backends. Returns the
+    /// previous inputs if those are equal.
     fn table_spec(
         &self,
         port: &TransportAddr,
         frontend: &Frontend,
         mut entries: Vec<Entry>,
     ) -> Arc<TableSpec> {
-        // These are the specs of the last update, whose backends are reference-counted.
         let previous_spec = self.ref_counted_specs.get(port);
 
         // A local Pod that has just been replaced stays listed for a while with weight 0, because peers with the old
@@ -101,8 +100,7 @@ impl MapSync {
             entries.extend(entries_for_replaced_pods(previous_spec, pods));
         }
 
-        // A Service's frontend refers to the Service's own list of backends. If that list equals `entries`, the spec
-        // shares it to save memory.
+        // If the Service's own list of backends equals `entries`, the spec refers to it instead of copying it.
         let service_backends = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
         let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, service_backends);
 
@@ -122,16 +120,16 @@ impl MapSync {
         new: &mut Vec<NewBackend>,
     ) -> Result<Vec<Entry>, SyncError> {
         let (.., protocol) = *port;
-        let backends = frontend.served_by();
+        let all_backends = frontend.served_by();
         self.incomplete_frontends.remove(port);
 
-        let mut entries = Vec::with_capacity(backends.len());
-        for (address, backend) in backends.iter() {
-            // The route to a backend is named after its host, alternate path or NAT next hop, and has an entry in
-            // `NODES`. An unreachable backend has none.
-            let Some(route_name) = backend.path_name() else { continue };
-            let Some(node) = self.node_id(desired, &route_name) else {
-                // The backend's node has no id yet, so the next update revisits this frontend.
+        let mut entries = Vec::with_capacity(all_backends.len());
+        for (address, backend) in all_backends.iter() {
+            // The path to a backend is named after its host, an alternate path to that, or a NAT next hop. Each path
+            // has an index into `NODES`. An unreachable backend has no path.
+            let Some(path_name) = backend.path_name() else { continue };
+            let Some(path_index) = self.node_id(desired, &path_name) else {
+                // The path has no index yet, so the next update revisits this frontend.
                 self.incomplete_frontends.insert(*port);
                 continue;
             };
@@ -141,12 +139,11 @@ impl MapSync {
             entries.push(Entry {
                 address: address.ip(),
                 port: address.port(),
-                // A backend that fails its health checks is `excluded`, and its `share` is then 0 instead of its
-                // weight.
+                // This is 0 while the backend fails its health checks.
                 weight: backend.share(),
                 is_down: backend.excluded,
                 backend: id,
-                node: node as u16,
+                node: path_index as u16,
             });
         }
         Ok(entries)

@@ -74,20 +74,22 @@ impl Deliveries {
         outdated
     }
 
-    /// Reduces the DNAT rules of some frontends to the backends in `final_targets`, and deletes the conntrack entries
-    /// of the SYNs that the removed backends have not answered.
+    /// Removes the DNAT rules for old backends. `remaining` lists the frontends to change, each with the backends that
+    /// stay. Also deletes the conntrack entries of the SYNs that the removed backends have not answered.
     ///
     /// Such an entry lasts two minutes. Until then, it would send every connection from the same client port to the
     /// removed backend.
-    pub(super) fn remove_old_rules(&mut self, final_targets: RuleChanges) {
-        let removed = self.removed_tcp_backends(&final_targets);
-        self.write_rules(final_targets);
+    pub(super) fn remove_old_rules(&mut self, remaining: RuleChanges) {
+        let removed = self.removed_tcp_backends(&remaining);
+        self.write_rules(remaining);
 
         if !removed.is_empty() {
-            delete_connections(|Connection { target, server, protocol, is_replied, .. }| {
-                let is_unanswered_syn = *protocol == Protocol::Tcp as u8 && !is_replied;
-                is_unanswered_syn && removed.contains(&(*target, *server))
-            });
+            delete_connections(
+                |Connection { target: frontend, server: backend, protocol, is_replied, .. }| {
+                    let is_unanswered_syn = *protocol == Protocol::Tcp as u8 && !is_replied;
+                    is_unanswered_syn && removed.contains(&(*frontend, *backend))
+                },
+            );
         }
     }
 
@@ -192,12 +194,13 @@ impl MapSync {
         delivery: &Delivery,
         spec: &TableSpec,
     ) -> Option<Targets> {
-        // A port may be left to the service proxy only for a while. The agent balances it again once a test packet gets
-        // through these rules, so it needs them too. Only a port that is configured to bypass the balancer needs none.
+        // Even a port that is temporarily left to the service proxy needs the rules: the agent takes it back once a
+        // test packet gets through them. Only a port that is configured to bypass the balancer needs none.
         let service_port = self.service_ports.get(port);
         let is_balanced =
             service_port.is_none_or(|balancer| balancer.forwarding != Forwarding::Bypass);
         let needs_rules = delivery.uses_netfilter && is_balanced;
+        // Existing rules are kept up to date, because the frontend's UDP sessions stay with netfilter.
         if !needs_rules && !self.deliveries.has_rules_for(port) {
             return None;
         }
@@ -215,16 +218,16 @@ impl MapSync {
     /// the flows that missed those rules meanwhile.
     pub(crate) fn repair_deliveries(&mut self) {
         let Some(tables) = &mut self.deliveries.tables else { return };
-        let had_failed = tables.error().is_some();
-        let is_restored = tables.repair();
-        let has_failed = tables.error().is_some();
+        let had_error_before = tables.error().is_some();
+        let has_rewritten_rules = tables.repair();
+        let has_error_now = tables.error().is_some();
 
         // Whether a frontend uses netfilter depends on whether the rules could be written, so the next update must
         // reconsider that.
-        if had_failed != has_failed {
+        if had_error_before != has_error_now {
             self.deliveries.is_outdated = true;
         }
-        if !is_restored {
+        if !has_rewritten_rules {
             return;
         }
 
@@ -245,13 +248,19 @@ impl MapSync {
 /// Whether a conntrack entry is for a frontend with DNAT rules in `tables`, but was not translated. Such a flow would
 /// stay untranslated for as long as its client sends. A TCP connection that has been answered does not count.
 fn has_missed_dnat_rules(connection: &Connection, tables: &DeliveryTables) -> bool {
-    // `target` is the original destination, and `server` the destination after DNAT.
-    let Connection { target, server, protocol, is_replied, .. } = *connection;
+    let Connection {
+        target: original_destination,
+        server: translated_destination,
+        protocol,
+        is_replied,
+        ..
+    } = *connection;
     let is_udp = protocol == Protocol::Udp as u8;
-    let is_stuck = server == target && (is_udp || !is_replied);
+    let is_stuck = translated_destination == original_destination && (is_udp || !is_replied);
 
     let protocol = if is_udp { Protocol::Udp } else { Protocol::Tcp };
-    is_stuck && tables.ports().contains_key(&(target.ip(), target.port(), protocol))
+    let frontend = (original_destination.ip(), original_destination.port(), protocol);
+    is_stuck && tables.ports().contains_key(&frontend)
 }
 
 /// Deletes the conntrack entries that `is_stale` selects. A failure is only logged.

@@ -27,7 +27,8 @@ impl MapSync {
     /// `was_synced` is false if the last plan was not fully applied. The frontends to remove are then found by
     /// comparing `desired` with the maps' contents.
     pub(super) fn take_delta(&mut self, desired: &DataPlane, was_synced: bool) -> Delta {
-        // A replaced Pod stays in its table for a while. These are the frontends for which that time is over.
+        // A replaced local Pod stays in its frontend's Maglev table for a while, because peers may still send it new
+        // flows. These are the frontends for which that time is over.
         let expired = std::mem::take(&mut self.retained.expired);
         let mut delta = Delta { expired, ..self.compare_with_applied_plan(desired) };
 
@@ -38,9 +39,9 @@ impl MapSync {
         must_rewrite.extend(&delta.expired);
         for port in &must_rewrite {
             let Some(frontend) = desired.frontends.get(port) else { continue };
-            // A frontend whose plan has changed is in the list already.
-            let has_same_plan = self.applied_frontends.get(port) == Some(frontend);
-            if has_same_plan {
+            // The comparison above has listed the frontends whose plan has changed.
+            let is_listed_already = self.applied_frontends.get(port) != Some(frontend);
+            if !is_listed_already {
                 delta.changed.push((*port, Arc::clone(frontend)));
             }
         }

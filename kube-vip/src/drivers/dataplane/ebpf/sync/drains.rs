@@ -132,8 +132,9 @@ pub(super) fn backend_of_flow<V: Version>(key: &V::Tuple, record: &V::Endpoint) 
     server(protocol_of(protocol.into()), V::address(record))
 }
 
-/// The backend that sends the IPv4 replies with this key.
+/// The address, port and protocol of the backend that sends the IPv4 replies with this key.
 pub(super) fn backend_of_reply(reply_key: &Tuple4) -> TransportAddr {
     let (backend, _, protocol) = V4::parts(reply_key);
+    // `server` only combines these into a `TransportAddr`.
     server(protocol_of(protocol.into()), backend)
 }

@@ -22,22 +22,22 @@ impl MapSync {
         maps: &mut Maps,
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        let mut short_ids = HashMap::new();
-        let mut whole_ids = HashMap::new();
+        let mut one_byte_ids = HashMap::new();
+        let mut two_byte_ids = HashMap::new();
         for (vip, claims) in &desired.egress_tunnels {
             let node_ids = self.node_ids_by_port_block(desired, claims);
 
-            // `EGRESS_TUNNELS` has one byte for an id. A larger id is stored as the marker `FAR`, which sends the
-            // programs to the whole id in `FAR_TUNNELS`.
+            // `EGRESS_TUNNELS` has one byte for an id. A larger id is stored as the overflow marker `FAR`, and the
+            // programs then read it from `FAR_TUNNELS`, which has two bytes for it.
             let nodes = node_ids.map(|id| id.min(FAR) as u8);
-            short_ids.insert((*vip).into(), Tunnels { nodes });
+            one_byte_ids.insert((*vip).into(), Tunnels { nodes });
             if node_ids.iter().any(|id| *id >= FAR) {
-                whole_ids.insert((*vip).into(), node_ids);
+                two_byte_ids.insert((*vip).into(), node_ids);
             }
         }
 
-        replace(&mut maps.far_tunnels, "FAR_TUNNELS", &whole_ids)?;
-        replace(&mut maps.egress_tunnels, "EGRESS_TUNNELS", &short_ids)
+        replace(&mut maps.far_tunnels, "FAR_TUNNELS", &two_byte_ids)?;
+        replace(&mut maps.egress_tunnels, "EGRESS_TUNNELS", &one_byte_ids)
     }
 
     /// For each block of an egress VIP's source ports, the id of the node that has claimed it; 0 if there is none.

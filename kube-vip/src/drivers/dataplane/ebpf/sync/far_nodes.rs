@@ -42,7 +42,8 @@ impl FarNodes {
         if slot.node() == FAR { self.get(slot.backend()) } else { slot.node() }
     }
 
-    /// Stores the node index of each backend in `tables` whose index is too large for a slot ([`FAR`] or more).
+    /// Stores the node indices that overflow a Maglev slot, for the backends in `tables`. A slot has one byte for the
+    /// index, so those from [`FAR`] up go into the eBPF map `FAR_NODES`.
     ///
     /// Only backends without an entry are written now. Returns the updates for backends that have moved to another
     /// node. The caller must write those after installing the tables: only the new tables remember the previous node,
@@ -55,8 +56,7 @@ impl FarNodes {
         let mut new = Updates::new();
         let mut changed = Updates::new();
         for member in tables.iter().flat_map(|(_, table)| table.entries()) {
-            // This index fits into a slot. If `FAR_NODES` has an older index for the backend, keep that, because
-            // another table may still need it.
+            // A small index needs no entry. Any old entry stays, because another table may still need it.
             if member.node < FAR {
                 continue;
             }
@@ -97,6 +97,7 @@ impl FarNodes {
         Ok(())
     }
 
+    /// The stored node index of a backend whose index is too large for a Maglev slot; 0 if it has no entry.
     fn get(&self, backend: u32) -> u16 {
         self.nodes.get(backend as usize).copied().unwrap_or(0)
     }

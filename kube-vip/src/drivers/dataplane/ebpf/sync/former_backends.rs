@@ -66,9 +66,9 @@ impl MapSync {
             }
         }
 
-        // That port is registered as a local backend of no frontend. It is still in use, so leave it out of the result.
-        for port in closed_ports(desired, closed_port) {
-            former_backends.remove(&port);
+        // The closed port is registered as a local backend at each of this node's addresses. It is still in use.
+        for closed_address in closed_ports(desired, closed_port) {
+            former_backends.remove(&closed_address);
         }
         former_backends
     }
@@ -99,9 +99,9 @@ fn backends_without_flows(
     let tables = &maps.flow_tables;
     let now = clock::seconds();
 
-    // First keep the backends of cached handshakes, which exist only for IPv4. The half-open table has only a reply
-    // record for such a handshake, whose key has the backend as its source. Records do not show their direction, so
-    // every key is treated as a reply's. At worst, that keeps a backend for longer.
+    // First take out the backends with a handshake in the flow cache, which exists only for IPv4. Such a handshake has
+    // only a reply record in the half-open table. The source in a reply's key is the backend. Records do not show their
+    // direction, so every key is treated as a reply's. At worst, a backend is then remembered for longer.
     tables.half_open::<V4>().read_batches(|keys: &[Tuple4], _: &[Endpoint4]| {
         for key in keys {
             backends.remove(&backend_of_reply(key));
@@ -124,7 +124,8 @@ fn exclude_backends_with_flows<V: Version>(
     for table in [tables.half_open::<V>(), tables.established::<V>()] {
         table.read_batches(|keys: &[V::Tuple], records: &[V::Endpoint]| {
             for (key, record) in keys.iter().zip(records) {
-                if !is_forgotten(V::flags(record), V::stamp(record), now) {
+                let has_left_time_wait = is_forgotten(V::flags(record), V::stamp(record), now);
+                if !has_left_time_wait {
                     backends.remove(&backend_of_flow::<V>(key, record));
                 }
             }

@@ -116,8 +116,9 @@ struct HistoryInputs<'a> {
 }
 
 impl HistoryInputs<'_> {
-    /// Whether the host `node` stays among the previous hosts of a frontend's slots. It must be running, and must not
-    /// count as lost for this frontend. For UDP, it must also be among the `udp_hosts`, which may have sessions.
+    /// Whether the programs should keep searching the host `node` for a frontend's older flows. The host must be
+    /// running, and the planner must not have stopped waiting for it (`is_lost`). For UDP, it must also be among the
+    /// `udp_hosts`, which may have sessions.
     fn keeps_host(
         &self,
         port: &TransportAddr,
@@ -144,11 +145,10 @@ impl MapSync {
         mut specs: Vec<(TransportAddr, Arc<TableSpec>)>,
         running_hosts: &BTreeSet<u32>,
     ) -> Result<usize, SyncError> {
-        // A host is absent if it runs without an agent, or if a frontend has stopped waiting for it ("lost"). Remove
-        // the records that still redirect flows to lost hosts ("strays").
+        // Absent hosts run without an agent, or have been away so long that the planner has stopped waiting ("lost").
         let absent = AbsentNodes::new(&self.open_flows, &self.node_ids);
-        absent.remove_lost_strays(&maps.flow_tables)?;
-        // Hosts are "ahead" if they know Pods that this host has missed, and so may have connections to them.
+        absent.remove_flows_on_lost_peers(&maps.flow_tables)?;
+        // Peers with a newer view of the cluster ("ahead") may have connections to Pods that this host does not know.
         let hosts_ahead = HostsAhead::new(&self.open_flows, &self.node_ids);
 
         let has_host_stopped = !self.history_hosts.is_subset(running_hosts);
@@ -156,9 +156,10 @@ impl MapSync {
             desired,
             running_hosts,
             absent: &absent,
-            // A host may have to leave the histories if one has stopped, or if the absent ones have changed.
+            // No host has to leave the histories if none has stopped, and the absent ones are the same.
             keeps_all_hosts: !has_host_stopped && absent == self.absent_nodes,
             hosts_ahead: &hosts_ahead,
+            // The frontends whose flows move to other slots, because the table size or the hash changes.
             rehashed_frontends: self.find_rehashed_frontends(delta),
             // The slots that have flows from before this agent's start.
             inherited_slots: self.slots_with_inherited_flows(maps)?,
@@ -179,8 +180,11 @@ impl MapSync {
         Ok(count)
     }
 
-    /// The Maglev slots that have flows on this host, by frontend id. A previous agent's tables may not mark those
-    /// slots, so the flows are read while such a table is installed. Otherwise the result is empty.
+    /// The Maglev slots that have flows on this host, by frontend id. Empty once all tables of a previous agent are
+    /// replaced.
+    ///
+    /// New tables must flag these slots, so that the programs look for a local flow first. The previous agent's tables
+    /// might lack those flags, so the slots are computed from the flows themselves.
     fn slots_with_inherited_flows(&self, maps: &Maps) -> Result<UsedSlots, SyncError> {
         if self.inherited_tables.is_empty() {
             return Ok(UsedSlots::new());
@@ -342,7 +346,8 @@ impl MapSync {
         inputs: &HistoryInputs<'_>,
     ) -> Result<Option<BuiltTable>, SyncError> {
         let TableRequest { port, id, spec } = *request;
-        // An unchanged table is rebuilt only to remove a host from its histories.
+        // An unchanged table is rebuilt only to remove a host from its histories. First test cheaply whether that is
+        // possible at all, before reading the table.
         let is_unchanged = self.is_table_unchanged(request, inputs);
         if is_unchanged && !self.may_remove_host_from_histories(&port, inputs) {
             return Ok(None);
@@ -352,6 +357,7 @@ impl MapSync {
         let is_kept = |node: u16| inputs.keeps_host(&port, node.into(), udp_hosts.as_ref());
         let previous = self.read_history(maps, request, inputs)?;
         if is_unchanged {
+            // This is the exact test.
             let must_remove_host =
                 previous.as_ref().is_some_and(|table| table.references_removed_host(is_kept));
             if !must_remove_host {
@@ -360,7 +366,8 @@ impl MapSync {
         }
 
         // Add the hosts that may have flows although the old table never named them. `carry_over` then derives the new
-        // histories, and flags the slots of `table` that have one.
+        // histories, and flags the slots of `table` that have one. It must tell NAT next hops from hosts, because their
+        // flows are recorded on this host.
         let mut table = spec.table();
         let completed_previous =
             self.complete_history(previous, &table.nodes, request, inputs, udp_hosts.as_ref());
@@ -368,8 +375,8 @@ impl MapSync {
             completed_previous.carry_over(&mut table, is_kept, |node| self.is_nat_hop(node.into()));
 
         // For a moment after `changed_at`, the programs drop segments of unknown connections instead of resetting them.
-        // Skip that grace period if the table only drops a host that the frontend has given up waiting for ("lost").
-        // Its clients have waited long enough. The time 0 lies far in the past.
+        // If the only change is to remove a host that has been away for too long (`lost`), its clients have waited
+        // enough. The time 0 then skips that grace period.
         let skips_grace_period = is_unchanged && inputs.absent.lost.contains_key(&port);
         let changed_at = if skips_grace_period { 0 } else { clock::seconds() };
 
@@ -397,13 +404,14 @@ impl MapSync {
         self.create_table_map(request.id, request.spec.size, &table.lines(histories, changed_at))
     }
 
-    /// Whether a host may have to leave the histories (the slots' lists of previous hosts) of a frontend's table,
-    /// because a host has stopped, or the absent hosts or those that know Pods which this host has missed have changed.
+    /// Whether a host may have to leave the slots' lists of previous hosts in a frontend's Maglev table.
     fn may_remove_host_from_histories(
         &self,
         port: &TransportAddr,
         inputs: &HistoryInputs<'_>,
     ) -> bool {
+        // `keeps_all_hosts` is false if a host has stopped, or if the set of absent hosts has changed. `hosts_ahead`
+        // has the peers that know Pods which this host does not.
         !inputs.keeps_all_hosts || inputs.hosts_ahead.get(port) != self.hosts_ahead.get(port)
     }
 
@@ -415,10 +423,9 @@ impl MapSync {
             && self.installed_specs.get(&request.id) == Some(request.spec)
     }
 
-    /// Whether a frontend's table must be rebuilt because there is a new "host ahead": a peer that knows Pods which
-    /// this host has not heard of.
-    ///
-    /// Such a peer may have flows to those Pods. The programs find them only if the slots' histories list that peer.
+    /// Whether a frontend's table must be rebuilt to name another peer that knows Pods which this host does not. Such a
+    /// peer is "ahead", and may have flows to those Pods. The programs find them only if the table's slots list that
+    /// peer.
     fn must_add_host_to_histories(
         &self,
         request: &TableRequest<'_>,
@@ -428,12 +435,13 @@ impl MapSync {
         let old = &self.hosts_ahead;
         let new = inputs.hosts_ahead;
 
-        // A port that is delegated (left to the service proxy) may get a list of such peers of its own.
+        // A port that is left to the service proxy is searched only once it has its own list of such peers. All peers
+        // in a new list are therefore new to its table.
         let has_new_list =
             new.has_hosts_for_delegated_port(port) && !old.has_hosts_for_delegated_port(port);
         let has_new_host = has_new_list || !new.get(port).is_subset(old.get(port));
 
-        // Not every frontend needs to search those peers. One that forwards all its packets does not.
+        // The search is needless if this host forwards all of the frontend's packets to other hosts anyway.
         has_new_host && self.must_search_hosts_ahead(request, inputs)
     }
 
@@ -443,31 +451,32 @@ impl MapSync {
         request: &TableRequest<'_>,
         inputs: &HistoryInputs<'_>,
     ) -> Option<BTreeSet<u32>> {
-        // Start with this host and those of the backends. A backend's host counts even while it runs without an agent.
+        // Start with this host and those of the backends, even if they run without an agent. This returns `None` for a
+        // frontend that is not UDP.
         let hosts_without_agent = &inputs.absent.without_agent;
         let mut hosts =
             self.session_hosts(inputs.desired, &request.port, request.spec, hosts_without_agent)?;
 
-        // Peers that are "ahead" know Pods which this host has not heard of. They are added unless this host forwards
-        // all of the frontend's packets anyway.
+        // Add the peers that know Pods which this host does not. That is needed only if this host could otherwise
+        // deliver their sessions' datagrams locally.
         if self.must_search_hosts_ahead(request, inputs) {
             hosts.extend(inputs.hosts_ahead.get(&request.port));
         }
         Some(hosts)
     }
 
-    /// Whether this host must look for a frontend's unknown flows on the "hosts ahead". Those are peers that know Pods
-    /// which this host has not heard of.
+    /// Whether this host must search certain peers for a frontend's unknown flows: the "hosts ahead", which know Pods
+    /// that this host does not.
     ///
-    /// Without that search, this host would deliver such a flow's packets locally, to the wrong place. That can happen
-    /// in two cases: if it leaves the port to its service proxy, and if the Service has a backend on this host. In all
-    /// other cases, it forwards the packets anyway.
+    /// The search is needed if this host would otherwise give such a flow's packets to its own service proxy or to a
+    /// local backend. In all other cases, it forwards them anyway.
     fn must_search_hosts_ahead(
         &self,
         request: &TableRequest<'_>,
         inputs: &HistoryInputs<'_>,
     ) -> bool {
         let TableRequest { port, spec, .. } = *request;
+        // A port that is left to the service proxy is searched only if the plan lists such peers for that port.
         if inputs.hosts_ahead.has_hosts_for_delegated_port(&port) {
             return true;
         }
@@ -479,8 +488,7 @@ impl MapSync {
         is_service && is_balanced_here && spec.entries().any(|entry| entry.node == THIS_NODE)
     }
 
-    /// Reads the table that a new Maglev table replaces, with each slot's present and previous hosts; `None` if there
-    /// is none.
+    /// Reads a frontend's installed Maglev table, with each slot's present and previous hosts; `None` if there is none.
     fn read_history(
         &self,
         maps: &Maps,
@@ -495,6 +503,7 @@ impl MapSync {
         // The table's size or hash changes, so flows move to unrelated slots. Every new slot inherits the hosts of the
         // whole old table.
         let Some(old) = self.read_previous_table(maps, old_id, old_size)? else { return Ok(None) };
+        // NAT next hops are not listed as hosts, because their flows are recorded on this host.
         Ok(Some(old.rehashed(size.slots(), |node| self.is_nat_hop(node.into()))))
     }
 
@@ -502,8 +511,8 @@ impl MapSync {
     /// may have a slot's flows. Some hosts may have flows although the table never pointed to them, and those are added
     /// here.
     ///
-    /// `new_nodes` has each slot's host in the new table. Peers are added only to the slots that this host gets.
-    /// `udp_hosts` lists the hosts that may have sessions, and is `None` unless the frontend is for UDP.
+    /// `new_nodes` has each slot's host in the new table. Peers are added only to the slots that point to this host
+    /// there. `udp_hosts` lists the hosts that may have sessions, and is `None` unless the frontend is for UDP.
     fn complete_history(
         &self,
         previous: Option<PreviousTable>,
@@ -515,16 +524,17 @@ impl MapSync {
         let TableRequest { port, id, spec } = *request;
         let is_recreated = previous.is_none() && self.deleted_ports.contains(&port);
 
-        // Peers that consider this host dead use the table without its backends. A slot's host in that table is its
-        // standby. If there is no previous table, that one stands in for it, because the peers may have used it so far.
+        // Peers that consider this host dead compute a table without this host's backends. `standbys` has each slot's
+        // host in that table.
         let standbys = spec.without_this_host().map(|others| others.nodes());
+        // Without a previous table, assume that the peers have used the standbys so far.
         let substitute_nodes = standbys.as_deref().unwrap_or(new_nodes);
         let mut previous = previous.unwrap_or_else(|| PreviousTable::of(substitute_nodes));
         if let Some(standbys) = &standbys {
             previous.add_standbys(new_nodes, standbys);
         }
 
-        // Peers that are "ahead" know Pods which this host has not heard of, and may have connections to them.
+        // Some peers know Pods that this host does not, and may have connections to them.
         let hosts_ahead = inputs.hosts_ahead.get(&port);
         if !hosts_ahead.is_empty() && self.must_search_hosts_ahead(request, inputs) {
             previous.add_hosts(new_nodes, hosts_ahead);
@@ -551,8 +561,8 @@ impl MapSync {
 
     /// Whether a session of the UDP frontend `id` may be on any of `udp_hosts`, whatever its Maglev slot says.
     ///
-    /// That happens in two cases. While one of these hosts runs without its agent, its table differs from those of its
-    /// peers. And a table from a previous agent lacks the changes from the time without an agent.
+    /// That happens in two cases. A host that runs without its agent has another table than its peers. And if this
+    /// host's table comes from a previous agent, it has missed the changes made while no agent ran here.
     fn may_have_sessions_anywhere(
         &self,
         id: u32,
@@ -571,7 +581,8 @@ impl MapSync {
         size: TableSize,
         lines: &[Line],
     ) -> Result<Storage, SyncError> {
-        // Default-size tables have a fixed length, and their unused lines stay empty.
+        // Tables of the default size share an outer map whose arrays all have one length, so their unused lines stay
+        // empty. The outer map for the other sizes accepts any length.
         let has_default_size = size.is_usual();
         let table = if has_default_size {
             self.table_template.create(DEFAULT_TABLE_LINES, Length::Fixed)?
@@ -628,7 +639,7 @@ impl MapSync {
     }
 
     /// Reads the installed Maglev table of frontend `id` from its own eBPF map; `None` if it has none. If the map
-    /// cannot be opened, the table is recomputed instead, which loses its slots' previous hosts.
+    /// cannot be opened, the table is recomputed. It then has each slot's present host, but not the earlier ones.
     fn read_table_map(
         &self,
         maps: &Maps,
@@ -644,16 +655,18 @@ impl MapSync {
         let pinned = self.table_pins.get(id, map_id);
         let Some(table_map) = pinned.or_else(|| sys::map_by_id(map_id).ok()) else {
             let spec = self.installed_specs.get(&id);
-            return Ok(spec.map(|spec| PreviousTable::of(&spec.nodes())));
+            let recomputed_table = spec.map(|spec| PreviousTable::of(&spec.nodes()));
+            return Ok(recomputed_table);
         };
 
         // Each element of the map is one cache line of 32-bit words.
         let mut lines = Vec::new();
-        sys::read_batches(table_map.as_fd(), "a table", |_: &[u32], batch: &[Words]| {
+        let name_in_errors = "a table";
+        sys::read_batches(table_map.as_fd(), name_in_errors, |_: &[u32], batch: &[Words]| {
             lines.extend_from_slice(batch);
         })?;
 
-        // A node index that is too large for a slot is stored separately.
+        // A slot has one byte for its host's index. `far_nodes` has the indices that do not fit.
         let node_of = |slot: Slot| self.far_nodes.node_of(slot);
         Ok(PreviousTable::read(&lines, size.slots(), node_of))
     }
@@ -734,7 +747,7 @@ impl MapSync {
             // An existing frontend gets a new id when its table size changes.
             let has_new_id = old_entry.is_none_or(|old_entry| old_entry.id != id);
             if has_new_id {
-                if self.frontend_ids.take_reused(id) {
+                if self.frontend_ids.take_reuse_flag(id) {
                     counters::clear(&mut maps.frontend_stats, id);
                 }
                 if let Some(old_entry) = old_entry {
@@ -762,6 +775,7 @@ impl MapSync {
             id,
             slots: frontend.size.slots(),
             flags: self.frontend_flags(port, frontend, id),
+            // The nanoseconds between a client's connections under the rate limit; 0 means no limit.
             interval: frontend.rate_limit.map_or(0, rate::interval),
         }
     }
@@ -770,7 +784,7 @@ impl MapSync {
     /// `id`. "Proxy" means the host's service proxy, such as kube-proxy.
     fn frontend_flags(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> u32 {
         // At a host's own address, or a port that is left to the proxy, the kernel may have connections for which there
-        // is no flow record. Unknown packets must therefore pass to the kernel.
+        // is no flow record. In both cases, the flag `HOST_ADDRESS` makes unknown packets pass to the kernel.
         let is_left_to_proxy = frontend.delegated.is_some();
         let is_shared_with_host = frontend.host_address || is_left_to_proxy;
 
@@ -783,27 +797,28 @@ impl MapSync {
         let has_no_serving_backend =
             spec.is_none_or(|spec| spec.entries().all(|entry| entry.weight == 0));
 
+        let uses_node_address_for_nat = frontend.from_node;
+        let has_source_ranges = frontend.sources.is_some();
+        let leaves_pod_clients_to_proxy = is_service && !self.options.redirects_pods;
+        let proxy_reaches_all_backends = self.proxy_can_serve(port);
+        let remains_only_for_open_connections = self.retained.retired_ports.contains(port);
+        let drops_instead_of_rejecting = frontend.silent;
+
         flag_if(CLIENT_AFFINITY, frontend.affinity == Affinity::ClientIp)
             | flag_if(AWAITS_BACKEND, has_no_serving_backend && frontend.awaits_backend())
             | flag_if(HAS_SPARE_BACKEND, has_spare_backend)
-            // Unknown packets pass to the kernel. Despite its name, this flag also marks a port left to the proxy.
             | flag_if(HOST_ADDRESS, is_shared_with_host)
-            // Source NAT uses the node's address instead of the VIP.
-            | flag_if(FROM_NODE, frontend.from_node)
-            | flag_if(RESTRICTED, frontend.sources.is_some())
-            // The sockets of Pods are left to the proxy.
-            | flag_if(PROXY_SERVES_PODS, is_service && !self.options.redirects_pods)
-            // The proxy can reach all backends.
-            | flag_if(PROXY_CAN_SERVE, self.proxy_can_serve(port))
+            | flag_if(FROM_NODE, uses_node_address_for_nat)
+            | flag_if(RESTRICTED, has_source_ranges)
+            | flag_if(PROXY_SERVES_PODS, leaves_pod_clients_to_proxy)
+            | flag_if(PROXY_CAN_SERVE, proxy_reaches_all_backends)
             | flag_if(THROUGH_NETFILTER, self.uses_netfilter(port))
-            // The frontend remains only for its open connections.
-            | flag_if(RETIRED, self.retained.retired_ports.contains(port))
-            // Without a backend, packets are dropped instead of rejected.
-            | flag_if(SILENT, frontend.silent)
+            | flag_if(RETIRED, remains_only_for_open_connections)
+            | flag_if(SILENT, drops_instead_of_rejecting)
     }
 
     /// Whether this node's service proxy can reach all backends of the port. That holds for a Service with
-    /// `externalTrafficPolicy: Cluster`. The policy `Local` forbids source NAT, and so shows as [`NatSource::Nobody`].
+    /// `externalTrafficPolicy: Cluster`, which is the policy that allows source NAT.
     pub(super) fn proxy_can_serve(&self, port: &TransportAddr) -> bool {
         let service_port = self.service_ports.get(port);
         service_port.is_some_and(|balancer| balancer.nat_source != NatSource::Nobody)
@@ -850,8 +865,8 @@ fn join_thread<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// Stores those of the `built` Maglev tables that belong in `outer_map` there, each at its frontend's id. Tables that
-/// live in the shared table pool have no map to store, and are skipped.
+/// Stores the `built` Maglev tables in the array of maps `outer_map`, each at its frontend's id. Skips the tables whose
+/// size belongs in the other array, and those that live in the shared table pool.
 fn install_table_maps(
     maps: &Maps,
     outer_map: OuterMap,

@@ -17,9 +17,8 @@ pub(super) struct HostsAhead {
 }
 
 impl HostsAhead {
-    /// Translates the names of the "hosts ahead" to their node ids. Hosts without an id are skipped.
-    ///
-    /// A peer is ahead if it may have flows to Pods that this host has not heard of, as after a partition.
+    /// Translates the names of the peers that are "ahead" to their node ids, and skips those without an id. A peer is
+    /// ahead if it may have flows to Pods that this host does not know, as after a partition.
     pub(super) fn new(flows: &OpenFlows, node_ids: &Ids<String>) -> Self {
         let mut hosts = Self::default();
         for (name, lead) in &flows.ahead {
@@ -31,8 +30,8 @@ impl HostsAhead {
             }
         }
 
-        // A TCP port may be left (delegated) to the service proxy because a peer seems to have missed its changes. That
-        // peer may still have connections there, so such a port has its own list.
+        // If a peer seems not to know a TCP port's latest plan, that port may be left ("delegated") to the service
+        // proxy. The peer may still have connections there, so such a port has its own list.
         for (port, names) in &flows.ahead_at_delegated_ports {
             let ids = names.iter().filter_map(|name| node_ids.get(name)).collect();
             hosts.at_delegated_ports.insert(*port, ids);
@@ -40,22 +39,22 @@ impl HostsAhead {
         hosts
     }
 
-    /// Whether a port has hosts ahead although it is left to the service proxy.
+    /// Whether this port is left to the service proxy, and has its own list of peers to search for unknown flows.
     pub(super) fn has_hosts_for_delegated_port(&self, port: &TransportAddr) -> bool {
         self.at_delegated_ports.contains_key(port)
     }
 
-    /// The peers on which to look for a frontend's unknown flows, because they know Pods that this host has missed.
-    ///
-    /// For UDP, these are only the peers whose reports of their sessions may be missing here. A needless host costs a
-    /// new TCP connection nothing, but the first datagram of each new UDP flow would visit it, and be lost if it has
-    /// just failed.
+    /// The peers on which to look for a frontend's unknown flows, because they know Pods that this host does not.
     pub(super) fn get(&self, port: &TransportAddr) -> &BTreeSet<u32> {
+        // Some ports that are left to the service proxy have their own list.
         if let Some(hosts) = self.at_delegated_ports.get(port) {
             return hosts;
         }
 
         let (_, _, protocol) = *port;
+        // For TCP, a needless peer costs new connections nothing. But each new UDP flow would send its first datagram
+        // there, and lose it if that peer has just failed. So UDP searches only the peers whose session reports this
+        // host may have missed.
         if protocol == Protocol::Udp { &self.unreported } else { &self.all }
     }
 }

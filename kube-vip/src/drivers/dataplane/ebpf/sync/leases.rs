@@ -38,9 +38,11 @@ impl MapSync {
 
         let mut leases = Vec::new();
         for address in addresses {
+            // The plan also lists the host's own fixed addresses. They never move, and so need no deadline.
             if let Some(vip) = desired.vips.get(address)
                 && !vip.host_address
             {
+                // This allocates an index if the VIP has none.
                 let index = self.lease_indices.get_or_take(address, "VIPs")?;
                 leases.push((index, *address, vip.grant));
             }

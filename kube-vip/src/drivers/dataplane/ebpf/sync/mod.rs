@@ -74,7 +74,7 @@ use super::frontend_cache::FrontendCache;
 use super::ids::{CapacityError, Ids};
 use super::maps::Maps;
 use super::snapshot::FrontendSnapshot;
-use super::sys::{MapTemplate, SysError, network_namespace};
+use super::sys::{MapTemplate, SysError, network_namespace_cookie};
 use super::table_pins::TablePins;
 use super::table_pool::TablePool;
 use super::tables::TableSpec;
@@ -251,6 +251,7 @@ impl MapSync {
             node_values: BTreeMap::new(),
             inherited_nodes: BTreeMap::new(),
             inherited_hops: InheritedHops::default(),
+            // The number of hosts and next hops that found no room in the maps.
             omitted_paths: 0,
             // The node indices that are too large for a Maglev slot.
             far_nodes: FarNodes::default(),
@@ -274,11 +275,12 @@ impl MapSync {
             unrouted: Unrouted::default(),
             frontend_cache: FrontendCache::default(),
 
-            // Maglev tables, and the hosts that their slots list as possibly having older flows.
+            // Maglev tables, and the other hosts that may still have a slot's flows.
             installed_specs: BTreeMap::new(),
             history_hosts: BTreeSet::new(),
             open_flows: OpenFlows::default(),
             absent_nodes: AbsentNodes::default(),
+            // The peers that know Pods which this host does not.
             hosts_ahead: HostsAhead::default(),
             inherited_tables: BTreeSet::new(),
 
@@ -293,6 +295,7 @@ impl MapSync {
             backend_count_for_next_sweep: former_backends::NEW_BACKENDS_PER_SWEEP,
 
             // Cooperation with the service proxy and with netfilter.
+            // The connections that the service proxy accepted before this host balanced their port.
             adoption: Adoption::default(),
             proxy_pods: ProxyPods::new(),
             deliveries: Deliveries::default(),
@@ -301,6 +304,7 @@ impl MapSync {
             drains: Drains::default(),
             deleted_ports: DeletedPorts::default(),
             service_ports: ServicePorts::new(),
+            // The parts of earlier plans that stay in the maps for a while.
             retained: Retained::default(),
             options: Options::default(),
 
@@ -310,7 +314,8 @@ impl MapSync {
             pool: RwLock::new(TablePool::new(maps)?),
             table_template: MapTemplate::of(maps.table.fd().as_fd(), "TABLE")?,
             // The cookie of this network namespace. If the kernel has none, 0 stands for the initial namespace.
-            namespace: network_namespace().unwrap_or(0),
+            namespace: network_namespace_cookie().unwrap_or(0),
+            // A callback that runs after each batch of tables.
             progress: Box::new(|| {}),
         })
     }
@@ -320,8 +325,8 @@ impl MapSync {
         self.progress = Box::new(progress);
     }
 
-    /// Passes on what is known about the hosts that may have open flows, and the ports of the Services. Both take
-    /// effect with the next [`apply`](Self::apply).
+    /// Stores two inputs of the next [`apply`](Self::apply). `flows` says which other hosts may have open flows. `view`
+    /// supplies the list of Service ports.
     pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, view: &View) {
         self.open_flows = flows;
         self.service_ports = view.ports.clone();
@@ -343,8 +348,8 @@ impl MapSync {
         self.options = options;
     }
 
-    /// Pins tables from now on.
-    pub(crate) fn pin_tables(&mut self, pins: TablePins) {
+    /// Sets the directory in which the Maglev tables that are built from here on get pinned.
+    pub(crate) fn set_table_pins(&mut self, pins: TablePins) {
         self.table_pins = pins;
     }
 
@@ -369,7 +374,8 @@ impl MapSync {
             maps: Some(Arc::clone(&maps.traffic)),
             frontends: self.frontend_ids.all(),
             backends: self.backend_ids.all(),
-            shared: self.ref_counts.iter().map(|counts| counts.is_shared()).collect(),
+            // By backend id: whether more than one frontend uses the backend.
+            is_backend_shared: self.ref_counts.iter().map(|counts| counts.is_shared()).collect(),
         }
     }
 
@@ -411,8 +417,8 @@ impl MapSync {
         self.applied_vip_inputs = None;
     }
 
-    /// Completes [`apply`](Self::apply) once the programs are attached, by recording the connections that the service
-    /// proxy has accepted at the new ports until then.
+    /// Records the connections that the service proxy has accepted at new ports since [`apply`](Self::apply), so that
+    /// the programs leave them to the proxy. Call this once the programs are attached.
     pub(crate) fn adopt_late_proxy_connections(
         &mut self,
         maps: &Maps,
@@ -443,8 +449,9 @@ impl MapSync {
         self.is_synced = false;
     }
 
-    /// Makes the next [`apply`](Self::apply) rebuild `FILTER`.
+    /// Requests that the next [`apply`](Self::apply) rebuild the bitmaps of handled addresses (the eBPF map `FILTER`).
     pub(crate) fn audit(&mut self) {
+        // The bitmaps are rebuilt when enough addresses are stale. This count exceeds any threshold.
         self.stale_filter_addresses = FORCE_FILTER_REBUILD;
     }
 
@@ -462,6 +469,7 @@ impl MapSync {
         closed_port: u16,
         was_synced: bool,
     ) -> Result<Changes, SyncError> {
+        // Phase 1: add. First the global settings, the hosts and the egress tunnels.
         let settings = self.apply_settings(maps, desired, closed_port)?;
         self.add_nodes(maps, desired)?;
         self.write_egress_tunnels(maps, desired)?;
@@ -469,10 +477,10 @@ impl MapSync {
         // Find the changed frontends, and add their backends. Those that netfilter translates also need DNAT rules.
         let delta = self.take_delta(desired, was_synced);
         let specs = self.add_backends(maps, desired, &delta.changed)?;
-        let final_dnat_rules = self.add_dnat_rules(&delta, &specs);
+        let dnat_rules_to_keep = self.add_dnat_rules(&delta, &specs);
         let switching_to_netfilter = self.udp_ports_switching_to_netfilter(&delta);
 
-        // At new frontends, leave the service proxy's open connections to it.
+        // The service proxy may have open connections at new frontends. Record them, so that they stay with the proxy.
         self.adopt_proxy_connections(maps, desired, &delta)?;
 
         // Prepare the address map: forget unused former backends, and give each VIP a slot for its ownership deadline.
@@ -486,7 +494,7 @@ impl MapSync {
             self.add_vips(maps, desired, changed_vips, destinations)?;
         self.watch_proxy_replies(maps, &delta)?;
 
-        // Switch the frontends to their new tables.
+        // Phase 2: switch the frontends to their new tables.
         let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
 
         // The flag "a peer runs without its agent" may be cleared only once that peer is back in the tables.
@@ -496,11 +504,11 @@ impl MapSync {
         // End the UDP flows that cannot work any more, so that their next datagram starts afresh.
         udp_flows::end_flows_dropped_by_firewall(maps, &switching_to_netfilter)?;
 
-        // `unrouted` tracks the client networks to which this host has no route.
+        // This host cannot reply to clients to which it has lost its route, so their sessions end too.
         self.unrouted.end_sessions(&maps.flow_tables, desired)?;
 
-        // The remaining steps only remove unreferenced entries.
-        self.deliveries.remove_old_rules(final_dnat_rules);
+        // Phase 3: remove the entries and rules that nothing refers to any more.
+        self.deliveries.remove_old_rules(dnat_rules_to_keep);
         self.remove_vips(maps, desired, &unwanted_vips)?;
         self.release_nodes(maps, desired)?;
         self.release_lease_indices(changed_vips, desired);
@@ -541,8 +549,10 @@ impl MapSync {
         self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.deleted_ports, last_owned)
     }
 
-    /// The addresses and ports to which this host delivers balanced packets: the local backends in `specs`, the
-    /// frontends whose DNAT is left to the service proxy or to netfilter, and the `closed_port` that resets segments.
+    /// The addresses and ports to which this host delivers balanced packets: the local backends in `specs`, and the
+    /// frontends whose DNAT is left to the service proxy or to netfilter.
+    ///
+    /// `closed_port` is included too. It has no listener, so the programs deliver segments there to have them reset.
     fn local_destinations(
         &self,
         desired: &DataPlane,
@@ -551,8 +561,7 @@ impl MapSync {
     ) -> Vec<TransportAddr> {
         let mut destinations = local_backends(specs);
 
-        // These frontends are new. The service proxy keeps doing the DNAT for the connections that it already has
-        // there.
+        // Add the new frontends at which the service proxy has open connections. It keeps doing their DNAT.
         destinations.extend(&self.adoption.ports_with_connections);
         for (port, _) in specs {
             if self.uses_netfilter(port) {
@@ -576,7 +585,7 @@ impl MapSync {
     }
 
     /// Switches the frontends to new Maglev tables that are built from `specs`, and then cleans up after the backends
-    /// that have left. Whatever a table or frontend refers to is written before it, and removed after it.
+    /// that have left. The order of the steps ensures that no entry ever refers to a missing one.
     ///
     /// `was_synced` is false if the maps may hold a partial update. Returns the numbers of changed tables and
     /// frontends; the caller fills in that of the VIPs.
@@ -588,9 +597,10 @@ impl MapSync {
         specs: &[(TransportAddr, Arc<TableSpec>)],
         was_synced: bool,
     ) -> Result<Changes, SyncError> {
-        // Write what the new tables need: the node indices that are too large for a slot, and the entries that keep
-        // clients with session affinity on their backends.
+        // Write the node indices that are too large for a slot. This only adds entries, and returns the changes to
+        // existing ones, which must wait.
         let moved_backends = self.far_nodes.add(maps, specs)?;
+        // Write the entries that keep clients with session affinity on their backends.
         let wanted_affinities = self.add_affinities(maps, delta, specs)?;
 
         // `history_hosts` are the hosts that the old tables may name. If one has left or stopped, forget the UDP
@@ -600,18 +610,20 @@ impl MapSync {
             udp_flows::retain_sessions_of(maps, &running_hosts)?;
         }
 
-        // A frontend that moves its DNAT to netfilter must do so before its table names new backends.
+        // A frontend that moves its DNAT to netfilter must do so before its table names new backends. Otherwise the
+        // programs would translate those packets themselves, and the firewall would not see the VIP.
         self.switch_to_netfilter(maps, delta)?;
 
         // Install the tables. A backend that has moved gets its new node index only afterwards, because the new tables
         // must first record its old node.
-        let tables = self.update_tables(maps, desired, delta, specs.to_vec(), &running_hosts)?;
+        let changed_tables =
+            self.update_tables(maps, desired, delta, specs.to_vec(), &running_hosts)?;
         self.far_nodes.write(maps, &moved_backends)?;
 
         let affected_backends = self.update_ref_counts(specs, &delta.gone, was_synced);
         self.update_down_flags(maps, &affected_backends)?;
 
-        let frontends =
+        let changed_frontends =
             self.update_frontend_entries(maps, desired, delta, wanted_affinities, was_synced)?;
 
         // Clean up after the backends that have left or are draining.
@@ -619,7 +631,7 @@ impl MapSync {
         self.drains.update_timers(&self.known_local_backends, &affected_backends);
         self.release_backends(maps, &affected_backends)?;
         self.drains.expire(maps, desired)?;
-        Ok(Changes { tables, frontends, vips: 0 })
+        Ok(Changes { tables: changed_tables, frontends: changed_frontends, vips: 0 })
     }
 
     /// Updates the eBPF map `FRONTENDS`, and returns the number of changed entries. New source ranges (the clients that
@@ -653,25 +665,25 @@ impl MapSync {
 
     /// Whether a peer is "unattended": its programs run without an agent, so it cannot report its UDP sessions.
     ///
-    /// A peer whose agent has returned still counts until the installed tables include it again. Until then, its
-    /// sessions are found only by sending unknown datagrams to their slot's previous hosts.
+    /// A peer whose agent has returned still counts until this host's Maglev tables are updated.
     fn has_unattended_peer(&self) -> bool {
-        !self.open_flows.unattended.is_empty() || !self.absent_nodes.without_agent.is_empty()
+        let in_latest_plan = &self.open_flows.unattended;
+        let in_installed_tables = &self.absent_nodes.without_agent;
+        !in_latest_plan.is_empty() || !in_installed_tables.is_empty()
     }
 
     /// Computes [`Settings::flags`], the global switches of the programs.
     fn settings_flags(&self, desired: &DataPlane) -> u32 {
         let owns_vip = owns_any_vip(desired);
-        // A host without a VIP applies NAT in two cases: to late packets of flows that are replicated between hosts,
-        // and to replies that arrive at its own address because that was the NAT source, either for some frontend or
-        // for some next hop.
+        // Even a host without a VIP may have to apply NAT. It gets late packets of replicated flows. And if its own
+        // address is a NAT source, it gets those flows' replies.
         let has_own_nat_source = !desired.nat_ports.is_empty() || !desired.hop_sources.is_empty();
         let applies_nat = owns_vip || desired.replicates || has_own_nat_source;
 
-        // Outlier detection excludes failing backends. A Kubernetes node that cannot report them to peers can do that
-        // only if it owns a VIP. A "plain" host, which runs outside Kubernetes, always can.
+        // Outlier detection excludes failing backends. On Kubernetes, a node can do so only if it owns a VIP, or has
+        // peers to which it can report. A "plain" host, outside Kubernetes, always can.
         let can_exclude_backends = self.options.has_peers || self.options.is_plain_host || owns_vip;
-        // Side devices are the interfaces other than uplinks that run the balancer.
+        // Some interfaces that are no uplinks (`reply_devices`) run the balancer too. Those are the side devices.
         let has_side_devices = desired.reply_devices.values().any(plan::is_side_device);
         // A local client's connection to a VIP on this host never leaves the host. Only the socket programs can balance
         // it, so they must keep doing that even without an agent.
@@ -724,8 +736,9 @@ impl MapSync {
     }
 }
 
-/// Whether this host runs a service proxy such as kube-proxy. The plan leaves UDP sockets alone exactly if it does.
+/// Whether this host runs a service proxy such as kube-proxy.
 fn has_service_proxy(desired: &DataPlane) -> bool {
+    // The plan has no field for that. But it leaves local UDP sockets unredirected if and only if there is a proxy.
     desired.clients.leaves_udp
 }
 

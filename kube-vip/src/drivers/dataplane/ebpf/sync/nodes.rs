@@ -29,6 +29,7 @@ impl<'a> HopEncoder<'a> {
     /// that is not an uplink.
     fn new(desired: &'a DataPlane) -> Self {
         let local_node = desired.nodes.values().find(|node| node.local);
+        // The local node's "next hop" is its primary uplink, and is the same for IPv4 and IPv6.
         let local_hop = local_node.and_then(|node| node.hop4.as_ref());
         Self { desired, default_source: local_hop.map(|hop| hop.mac).unwrap_or_default() }
     }
@@ -121,7 +122,11 @@ impl MapSync {
         // A host's id is its index into `NODES`, and differs between hosts. Its rank is its position in name order, on
         // which all hosts agree.
         for (rank, (name, node)) in (0..).zip(&desired.nodes) {
-            let id = if node.local { Some(THIS_NODE.into()) } else { self.take_node_id(name) };
+            let id = if node.local {
+                Some(THIS_NODE.into())
+            } else {
+                self.get_or_allocate_node_id(name)
+            };
             let Some(id) = id else { continue };
 
             let mut entry = Node { rank, ..host_entry(node, encoder) };
@@ -184,7 +189,7 @@ impl MapSync {
     ///
     /// Returns `None` if the map is full. That is only counted, because it affects just the backends behind that entry,
     /// and the next update tries again.
-    fn take_node_id(&mut self, name: &String) -> Option<u32> {
+    fn get_or_allocate_node_id(&mut self, name: &String) -> Option<u32> {
         let id = self.node_ids.get_or_take(name, "nodes").ok();
         if id.is_none() {
             self.omitted_paths += 1;
@@ -227,6 +232,7 @@ impl MapSync {
 
     /// Whether a node id denotes a NAT next hop instead of a host.
     pub(super) fn is_nat_hop(&self, id: u32) -> bool {
+        // `way` is the kind of forwarding. A NAT entry has the same next hop for IPv4 and IPv6, so either will do.
         self.node_values.get(&id).is_some_and(|node| node.hop4.way == NAT)
     }
 
@@ -239,15 +245,16 @@ impl MapSync {
         Ok(())
     }
 
-    /// Adds a `NODES` entry for each detour, which is an alternative path to a peer. The entry is a copy of that
-    /// peer's, with other next hops.
+    /// Adds a `NODES` entry for each alternate path to a peer. The entry is a copy of that peer's, with other next
+    /// hops.
     fn add_alternate_paths(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
         encoder: &HopEncoder<'_>,
     ) -> Result<(), SyncError> {
-        for (name, alternate) in &desired.detours {
+        let alternate_paths = &desired.detours;
+        for (name, alternate) in alternate_paths {
             let Some(peer_id) = self.node_id(desired, &alternate.peer) else { continue };
             let Some(&peer) = self.node_values.get(&peer_id) else { continue };
             let value = Node {
@@ -256,7 +263,8 @@ impl MapSync {
                 ..peer
             };
 
-            let Some(id) = self.take_node_id(name) else { continue };
+            // If `NODES` is full, the path is skipped, and the operator gets a warning.
+            let Some(id) = self.get_or_allocate_node_id(name) else { continue };
             self.write_node(maps, id, value)?;
         }
         Ok(())
@@ -270,7 +278,7 @@ impl MapSync {
         encoder: &HopEncoder<'_>,
     ) -> Result<(), SyncError> {
         for (name, hop) in &desired.hops {
-            if let Some(id) = self.take_node_id(name) {
+            if let Some(id) = self.get_or_allocate_node_id(name) {
                 self.write_node(maps, id, encoder.nat_entry(name, hop))?;
             }
         }
@@ -290,10 +298,9 @@ impl MapSync {
     }
 
     /// Gives each host, and each alternate path to one, the index into `NODES` that it had under the previous agent.
-    /// Old entries are matched by their IP addresses, and their forwarding details are remembered for a while. An index
-    /// without a match is reserved until the end of this update.
+    /// Old entries are matched by their IP addresses.
     fn restore_host_ids(&mut self, desired: &DataPlane) {
-        // `way` is an entry's forwarding mode. An entry with the mode `NAT` is no host, and is restored separately.
+        // Entries that forward by NAT are no hosts, and are restored separately.
         let old_hosts: Vec<_> =
             self.inherited_nodes.extract_if(.., |_, node| node.hop4.way != NAT).collect();
         if old_hosts.is_empty() {
@@ -302,6 +309,7 @@ impl MapSync {
 
         let peers = peers_by_addresses(desired);
         for (id, old_entry) in old_hosts {
+            // Keep the old next hops for a while, to use until this agent has resolved its own.
             self.inherited_hops.insert(id, old_entry, Instant::now());
 
             if let Some(&(host, node)) = peers.get(&[old_entry.v4.octets, old_entry.v6.octets])
@@ -309,25 +317,27 @@ impl MapSync {
             {
                 self.node_ids.adopt(path_name, id);
             } else {
-                // Reserve the index under a placeholder name. No real name can equal it, because none contains a
-                // newline.
+                // The installed tables may still name this index, so no new host may get it during this update. Reserve
+                // it under a placeholder name. No real name contains a newline.
                 let placeholder = format!("\n{id}");
                 self.node_ids.adopt(placeholder, id);
             }
         }
     }
 
-    /// Finds which path to `host` a previous agent's entry `old` stood for: the direct path or a detour (an alternate
-    /// path). Among the paths without an id, returns the name of the one with the same interface and kind of next hop,
-    /// or else of the first.
+    /// Returns the name of the path to `host` that a previous agent's `old_entry` stood for: the direct path or an
+    /// alternate one.
+    ///
+    /// Only paths without an id are candidates. The one whose IPv4 next hop has the same interface and kind (`way`) is
+    /// preferred. Otherwise the first is chosen.
     fn matching_path(
         &self,
         desired: &DataPlane,
         host: &String,
-        node: &plan::Node,
-        old: &Node,
+        planned_host: &plan::Node,
+        old_entry: &Node,
     ) -> Option<String> {
-        let mut paths = vec![(host, node.hop4.as_ref())];
+        let mut paths = vec![(host, planned_host.hop4.as_ref())];
         for (name, alternate) in &desired.detours {
             if alternate.peer == *host {
                 paths.push((name, alternate.hop4.as_ref()));
@@ -338,8 +348,8 @@ impl MapSync {
 
         for &(name, hop) in &paths {
             if let Some(hop) = hop
-                && hop.interface == old.hop4.ifindex
-                && hop_kind(hop) == old.hop4.way
+                && hop.interface == old_entry.hop4.ifindex
+                && hop_kind(hop) == old_entry.hop4.way
             {
                 return Some(name.clone());
             }
@@ -422,6 +432,8 @@ fn peers_by_addresses(desired: &DataPlane) -> BTreeMap<[[u8; 16]; 2], (&String, 
     peers
 }
 
+/// Whether `name` needs an allocated index into the eBPF map `NODES`. That map has an entry for everything to which
+/// packets are forwarded: peers, NAT next hops (`hops`), and alternate paths to peers (`detours`).
 fn needs_node_id(desired: &DataPlane, name: &str) -> bool {
     let is_peer = desired.nodes.get(name).is_some_and(|node| !node.local);
     is_peer || desired.hops.contains_key(name) || desired.detours.contains_key(name)
@@ -432,13 +444,13 @@ fn host_entry(node: &plan::Node, encoder: &HopEncoder<'_>) -> Node {
     let mut hop4 = encoder.encode(node.hop4.as_ref());
     let mut hop6 = encoder.encode(node.hop6.as_ref());
     if node.local {
-        // Nothing is forwarded to this host.
+        // This host needs no next hop to itself. The interface index 0 means none.
         hop4.ifindex = 0;
         hop6.ifindex = 0;
     }
 
     let (v4, v6) = first_addresses(&node.addresses);
-    Node { hop4, hop6, v4, v6, ..pod_ranges(node) }
+    Node { hop4, hop6, v4, v6, ..node_with_pod_ranges(node) }
 }
 
 /// The first IPv4 and the first IPv6 address. A missing one is all zeros.
@@ -453,7 +465,7 @@ fn first_addresses<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> (Addr
 }
 
 /// A `Node` with only the Pod CIDRs set.
-fn pod_ranges(node: &plan::Node) -> Node {
+fn node_with_pod_ranges(node: &plan::Node) -> Node {
     let mut value = Node::default();
     for net in &node.pods {
         match net {

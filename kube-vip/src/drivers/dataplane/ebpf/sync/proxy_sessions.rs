@@ -73,14 +73,15 @@ impl MapSync {
             return ProxySessions::Ended;
         }
 
-        // Is the port left to the proxy in the new plan? The plan then lists the frontend's own address as a backend,
-        // so that its packets reach the proxy unchanged.
+        // If the new plan leaves the port to the proxy, it lists the frontend's own address as a backend.
         let backends = frontend.served_by();
         let (address, port_number, _) = *port;
-        if backends.contains_key(&SocketAddr::new(address, port_number)) {
+        let is_left_to_proxy = backends.contains_key(&SocketAddr::new(address, port_number));
+        if is_left_to_proxy {
             return ProxySessions::MayContinue;
         }
 
+        // The port was taken over from the proxy earlier. Its sessions last as long as one of their Pods.
         if let Some(mut pods) = earlier_pods {
             pods.retain(|pod| backends.contains_key(pod));
             if pods.is_empty() {
@@ -101,7 +102,7 @@ impl MapSync {
         // client. Those sessions can continue if any Pod of the old plan remains.
         let may_have_kept_pod = match old_frontend {
             Some(old) => old.served_by().keys().any(|pod| backends.contains_key(pod)),
-            // The frontend is new, unless the previous plan is unknown.
+            // A new frontend has no old Pods. But if the previous plan is unknown, it may not really be new.
             None => !was_synced,
         };
         if may_have_kept_pod { ProxySessions::MayContinue } else { ProxySessions::Ended }

@@ -53,7 +53,7 @@ impl MapSync {
         self.frontend_ids.mark_inherited();
 
         // The frontends' lookup cache may hold anything.
-        self.frontend_cache = FrontendCache::unknown();
+        self.frontend_cache = FrontendCache::with_unknown_contents();
 
         for (key, frontend) in maps.frontends.iter().filter_map(Result::ok) {
             // The size is part of a frontend's identity, so an entry with an invalid size cannot be recovered.
@@ -83,7 +83,7 @@ impl MapSync {
 
     /// Reads a previous agent's backends from the eBPF map `BACKENDS`, so that they keep their ids and health.
     ///
-    /// `VIPS` must be recovered first. Besides the VIPs, it has the addresses of the local backends, flagged `SERVED`.
+    /// The map `VIPS` must be recovered first, because it also lists the addresses of the backends on this host.
     fn recover_backends(&mut self, maps: &Maps) {
         // Any id may have old counters, so have them cleared when the id is next handed out.
         self.backend_ids.mark_inherited();
@@ -101,7 +101,8 @@ impl MapSync {
             if backend.flags & DOWN != 0 {
                 self.down.insert(server);
             }
-            if self.vips.get(&address).is_some_and(|vip| vip.flags & SERVED != 0) {
+            let is_local = self.vips.get(&address).is_some_and(|entry| entry.flags & SERVED != 0);
+            if is_local {
                 self.known_local_backends.insert(server);
             }
         }

@@ -23,14 +23,16 @@ impl MapSync {
             uplinks.insert(name.clone(), (uplink.index, uplink.mac));
         }
 
+        let this_host_name = desired.local().map(|(name, _)| Symbol::from(name));
+        let primary_uplink = uplinks.get(&config.interface).copied();
+        let planned_vips = desired.vips.clone();
+        let configured_vips = config.vips.clone();
         let mut snapshot = MapSnapshot {
             frontends: self.frontend_snapshots.clone(),
-            vips: desired.vips.clone(),
-            // This host's name.
-            local: desired.local().map(|(name, _)| Symbol::from(name)),
-            uplink: uplinks.get(&config.interface).copied(),
-            // `records` has the VIPs as they are configured, and `vips` as they are planned.
-            records: config.vips.clone(),
+            vips: planned_vips,
+            local: this_host_name,
+            uplink: primary_uplink,
+            records: configured_vips,
             uplinks,
             ..MapSnapshot::default()
         };
@@ -40,29 +42,31 @@ impl MapSync {
     }
 
     /// Fills in the snapshot's two lookups between peers and their indices into `NODES`: `nodes` from name to index,
-    /// and `names` from index to name. The latter has only the indices that fit into a table slot.
+    /// and `names` from index to name. The latter has only the indices below 255, which fit into a Maglev slot's one
+    /// byte.
     fn add_node_names(&self, snapshot: &mut MapSnapshot, desired: &DataPlane) {
         for (name, node) in &desired.nodes {
             if !node.local
-                && let Some(id) = self.node_id(desired, name)
+                && let Some(index) = self.node_id(desired, name)
             {
-                snapshot.nodes.insert(name.clone(), id);
-                if let Some(short_id) = as_slot_node_id(id) {
-                    snapshot.names.insert(short_id, name.into());
+                snapshot.nodes.insert(name.clone(), index);
+                if let Some(short_index) = as_slot_node_id(index) {
+                    snapshot.names.insert(short_index, name.into());
                 }
             }
         }
 
-        // A detour is an alternate path to a peer. It has an index of its own, which gets that peer's name.
-        for (path_name, detour) in &desired.detours {
-            if let Some(short_id) = self.node_id(desired, path_name).and_then(as_slot_node_id) {
-                snapshot.names.insert(short_id, (&detour.peer).into());
+        // An alternate path to a peer has an index of its own, which gets that peer's name.
+        let alternate_paths = &desired.detours;
+        for (path_name, path) in alternate_paths {
+            if let Some(short_index) = self.node_id(desired, path_name).and_then(as_slot_node_id) {
+                snapshot.names.insert(short_index, (&path.peer).into());
             }
         }
     }
 
-    /// Fills in the snapshot's IPv4 and IPv6 next hops (`ways`) for each index into `NODES`: those of the peers, of the
-    /// detours (alternate paths) to them, and of the NAT next hops.
+    /// Fills in the snapshot's IPv4 and IPv6 next hops for each index into `NODES`: those of the peers, of the
+    /// alternate paths to them, and of the NAT next hops.
     fn add_next_hops(&self, snapshot: &mut MapSnapshot, desired: &DataPlane) {
         let mut next_hops = Vec::new();
         for (name, node) in &desired.nodes {
@@ -70,17 +74,20 @@ impl MapSync {
                 next_hops.push((name, node.hop4.as_ref(), node.hop6.as_ref()));
             }
         }
-        for (name, alternate) in &desired.detours {
+        let alternate_paths = &desired.detours;
+        for (name, alternate) in alternate_paths {
             next_hops.push((name, alternate.hop4.as_ref(), alternate.hop6.as_ref()));
         }
+        // The plan has a single entry for a NAT next hop, which serves both IP versions.
         let nat_hops = &desired.hops;
         for (name, hop) in nat_hops {
             next_hops.push((name, Some(hop), Some(hop)));
         }
 
+        let next_hops_by_index = &mut snapshot.ways;
         for (name, hop4, hop6) in next_hops {
             if let Some(id) = self.node_id(desired, name) {
-                snapshot.ways.insert(
+                next_hops_by_index.insert(
                     id as u16,
                     [resolve_next_hop(desired, hop4), resolve_next_hop(desired, hop6)],
                 );
@@ -120,5 +127,6 @@ fn as_slot_node_id(node: u32) -> Option<u8> {
 fn resolve_next_hop(desired: &DataPlane, hop: Option<&NextHop>) -> Option<Link> {
     let hop = hop?;
     let source_mac = uplink_mac(desired, hop)?;
-    Some(Link { interface: hop.interface, there: hop.mac, own: source_mac })
+    let destination_mac = hop.mac;
+    Some(Link { interface: hop.interface, there: destination_mac, own: source_mac })
 }

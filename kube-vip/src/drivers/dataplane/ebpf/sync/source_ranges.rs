@@ -88,9 +88,10 @@ pub(super) fn recover(maps: &Maps) -> BTreeSet<TrieKey> {
 /// The key in the LPM trie `SOURCE_RANGES` for a frontend's address range: its prefix length and its data.
 fn trie_key(frontend_id: u32, range: &IpNet) -> TrieKey {
     let address = Address::from(range.network()).octets;
-    // The trie's prefix also covers the frontend id, and for IPv4 the prefix that maps the address to IPv6.
-    let key_bits = bits(range.addr().is_ipv4(), range.prefix_len().into());
-    (key_bits, Source { frontend: frontend_id, address })
+    // A key is the 32-bit frontend id followed by an IPv6 address, with IPv4 mapped into `::ffff:0:0/96`. `bits` adds
+    // those leading bits to the range's prefix length.
+    let key_prefix_length = bits(range.addr().is_ipv4(), range.prefix_len().into());
+    (key_prefix_length, Source { frontend: frontend_id, address })
 }
 
 fn to_aya_key((bits, source): TrieKey) -> Key<Source> {

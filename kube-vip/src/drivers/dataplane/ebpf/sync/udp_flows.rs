@@ -82,7 +82,7 @@ impl MapSync {
         }
 
         delete_connections(|Connection { target: frontend, server: backend, protocol, .. }| {
-            let Some(members) = affected.members(*frontend, *protocol) else { return false };
+            let Some(members) = affected.remaining_at(*frontend, *protocol) else { return false };
             let is_untranslated = backend == frontend;
             let has_backend_left = !members.backends.contains(backend);
             self.has_udp_dnat_rules(*frontend) && (is_untranslated || has_backend_left)
@@ -124,7 +124,7 @@ impl MapSync {
             }
 
             let address = socket_address(port);
-            let mut members = self.members(desired, address, frontend);
+            let mut members = self.usable_backends_and_hosts(desired, address, frontend);
             // The frontend's own address stands for the service proxy.
             if ports_without_proxy.contains(port) {
                 members.backends.remove(&address);
@@ -132,7 +132,7 @@ impl MapSync {
 
             let may_have_lost_backend = match self.applied_frontends.get(port) {
                 Some(old) => {
-                    let old_members = self.members(desired, address, old);
+                    let old_members = self.usable_backends_and_hosts(desired, address, old);
                     !old_members.backends.is_subset(&members.backends)
                 }
                 // A new frontend may have the address of a deleted one, or flows from before this agent's start.
@@ -150,8 +150,8 @@ impl MapSync {
 
     /// The hosts that may have sessions of a UDP frontend, as indices into `NODES`; `None` for other protocols.
     ///
-    /// Only these are kept as previous hosts of the frontend's slots. After a table change, the first datagram of every
-    /// new flow is sent to those previous hosts, so each needless one would cost a detour.
+    /// After a change of the Maglev table, the first datagram of each new flow searches such hosts for an older
+    /// session. Each needless host would cost it an extra hop.
     pub(super) fn session_hosts(
         &self,
         desired: &DataPlane,
@@ -168,29 +168,36 @@ impl MapSync {
             hosts.insert(entry.node.into());
         }
 
-        // A host whose agent is down has left the table, but keeps its sessions and cannot report them.
+        // A host that runs without its agent has left the table, but keeps its sessions and cannot report them.
         if !hosts_without_agent.is_empty()
             && let Some(frontend) = desired.frontends.get(port)
         {
-            let members = self.members(desired, socket_address(port), frontend);
-            hosts.extend(members.hosts.intersection(hosts_without_agent));
+            let usable = self.usable_backends_and_hosts(desired, socket_address(port), frontend);
+            hosts.extend(usable.hosts.intersection(hosts_without_agent));
         }
         Some(hosts)
     }
 
-    /// The backends and hosts with which the flows of the frontend at `address` may continue. Draining and unreachable
-    /// backends are members too, but those that are `excluded` for being down are not.
-    fn members(&self, desired: &DataPlane, address: SocketAddr, frontend: &Frontend) -> Members {
+    /// The backends and hosts with which the flows of the frontend at `address` may continue. That includes draining
+    /// and unreachable backends, but not those that are `excluded` for being down.
+    fn usable_backends_and_hosts(
+        &self,
+        desired: &DataPlane,
+        address: SocketAddr,
+        frontend: &Frontend,
+    ) -> Members {
         let mut members = Members { backends: BTreeSet::new(), hosts: BTreeSet::new() };
-        for (server, backend) in frontend.served_by().iter() {
+        let all_backends = frontend.served_by();
+        for (server, backend) in all_backends.iter() {
             if !backend.excluded {
                 members.backends.insert(*server);
                 members.hosts.extend(backend.node.and_then(|name| self.node_id(desired, &name)));
             }
         }
 
-        // A detour is an alternate path to a host, and has an index of its own. Include those to the hosts found above.
-        for (name, path) in &desired.detours {
+        // Each alternate path to a host has a node id of its own. Include those of the hosts found above.
+        let alternate_paths = &desired.detours;
+        for (name, path) in alternate_paths {
             if let Some(peer) = self.node_id(desired, &path.peer)
                 && members.hosts.contains(&peer)
             {
@@ -199,7 +206,8 @@ impl MapSync {
         }
 
         // Flows that are left to the service proxy are recorded with the VIP itself as their backend. They may
-        // continue, because the proxy ends them when their Pod leaves. A host's own address has no such flows.
+        // continue, because the proxy ends them when their Pod leaves. A frontend on a host's own address has no such
+        // flows.
         if !frontend.host_address {
             members.backends.insert(address);
         }
@@ -276,30 +284,38 @@ fn end_flows_unknown_to_conntrack<V: Version>(
     Ok(())
 }
 
-/// Forgets the sessions of all but these hosts. The others have left, or have lost their flow tables.
+/// Forgets the UDP sessions that peers have reported, except those of `hosts`. The other peers have left, or have lost
+/// their flow tables.
 pub(super) fn retain_sessions_of(maps: &Maps, hosts: &BTreeSet<u32>) -> Result<(), SysError> {
-    retain_strays::<V4>(&maps.flow_tables, hosts)?;
-    retain_strays::<V6>(&maps.flow_tables, hosts)
+    retain_reported_sessions::<V4>(&maps.flow_tables, hosts)?;
+    retain_reported_sessions::<V6>(&maps.flow_tables, hosts)
 }
 
 /// Forgets the UDP sessions that peers other than `hosts` have reported as their own.
-fn retain_strays<V: Version>(tables: &FlowTables, hosts: &BTreeSet<u32>) -> Result<(), SysError> {
+fn retain_reported_sessions<V: Version>(
+    tables: &FlowTables,
+    hosts: &BTreeSet<u32>,
+) -> Result<(), SysError> {
     tables.strays::<V>().remove_if(|key: &V::Tuple, stray: &Stray| {
         flow::<V>(key).is_udp() && !hosts.contains(&stray.node)
     })
 }
 
 impl Affected {
-    /// The backends and hosts that remain for `frontend`; `None` unless it is a UDP frontend that may have lost one.
-    fn members(&self, frontend: SocketAddr, protocol: u8) -> Option<&Members> {
+    /// The backends, and their hosts, that `frontend` has in the new plan. Returns `None` unless it is a UDP frontend
+    /// that may have lost a backend.
+    fn remaining_at(&self, frontend: SocketAddr, protocol: u8) -> Option<&Members> {
         if protocol != Protocol::Udp as u8 {
             return None;
         }
         self.frontends.get(&frontend)
     }
 
+    /// Whether `backend` has left the UDP `frontend`. False for a frontend that is not listed, because that has lost
+    /// none.
     fn has_left(&self, frontend: SocketAddr, protocol: u8, backend: SocketAddr) -> bool {
-        self.members(frontend, protocol).is_some_and(|members| !members.backends.contains(&backend))
+        self.remaining_at(frontend, protocol)
+            .is_some_and(|members| !members.backends.contains(&backend))
     }
 
     /// Ends the UDP flows whose backend has left their frontend, both to local backends and through NAT. Also forgets
@@ -314,19 +330,19 @@ impl Affected {
         self.end_nat_flows::<V>(tables)
     }
 
-    /// Removes the affected UDP frontends' flows to local backends, if that backend has left the frontend or cannot be
-    /// identified any more.
+    /// Removes each UDP flow to a local backend that has left the flow's frontend, or that cannot be identified any
+    /// more. Only the frontends that may have lost a backend are checked.
     fn end_local_flows<V: Version>(
         &self,
         tables: &FlowTables,
-        servers: &Servers<'_>,
+        backend_lookup: &Servers<'_>,
     ) -> Result<(), SysError> {
         // Half-open flows come first, or one that is confirmed meanwhile would be missed in both tables.
         for table in [tables.half_open::<V>(), tables.established::<V>()] {
             table.remove_if(|key: &V::Tuple, record: &V::Endpoint| {
                 let (_, frontend, protocol) = V::parts(key);
-                let Some(remaining) = self.members(frontend, protocol) else { return false };
-                let backend = servers.of::<V>(record).map(|(backend, _)| backend);
+                let Some(remaining) = self.remaining_at(frontend, protocol) else { return false };
+                let backend = backend_lookup.of::<V>(record).map(|(backend, _timestamp)| backend);
                 backend.is_none_or(|backend| !remaining.backends.contains(&backend))
             })?;
         }
@@ -338,7 +354,7 @@ impl Affected {
     fn forget_strays<V: Version>(&self, tables: &FlowTables) -> Result<(), SysError> {
         tables.strays::<V>().remove_if(|key: &V::Tuple, stray: &Stray| {
             let (_, frontend, protocol) = V::parts(key);
-            let Some(remaining) = self.members(frontend, protocol) else { return false };
+            let Some(remaining) = self.remaining_at(frontend, protocol) else { return false };
             !remaining.hosts.contains(&stray.node)
         })
     }
