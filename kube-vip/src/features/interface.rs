@@ -45,7 +45,7 @@ pub(crate) trait Feature: Driver {
     /// Adds the feature's observations to the planner's input. `_holds` says whether this host holds a Lease.
     fn observe(&self, _: &mut View, _holds: &dyn Fn(Option<&LeaseName>) -> bool) {}
 
-    /// Whether Services may be waiting for an interface that it creates.
+    /// Whether this feature creates network interfaces with this configuration. Services may be waiting for those.
     fn creates_uplinks(&self, _: &Config) -> bool {
         false
     }
@@ -60,7 +60,7 @@ pub(crate) trait Feature: Driver {
         None
     }
 
-    /// What `kube-vip status` prints below its tables: the message of each, with its severity.
+    /// The feature's current problems. `kube-vip status` prints each one's message and severity below its tables.
     fn warnings(&self, _: &Applied<'_>) -> Vec<Condition> {
         Vec::new()
     }
@@ -191,15 +191,18 @@ impl Startup<'_> {
 }
 
 impl ClusterAccess<'_> {
-    pub(super) fn events(self) -> Events {
+    /// Starts a background task that sends Kubernetes events, and returns the handle for queueing them.
+    pub(super) fn start_event_sender(self) -> Events {
         Events::start(self.server.clone(), &self.manager.node)
     }
 
     /// Opens a store that the nodes share, which keeps records in the Lease object `name` in the agent's namespace. The
     /// other Lease settings are copied from `election`.
     pub(super) fn store(self, name: &str, election: &Lease) -> Result<Store> {
-        let name = self.server.installation().store(name);
-        let lease = Lease { namespace: None, name, ..election.clone() };
+        // A named installation has its own variant of the name.
+        let object_name = self.server.installation().store(name);
+        let agent_namespace = None;
+        let lease = Lease { namespace: agent_namespace, name: object_name, ..election.clone() };
         Ok(Store::new(self.server.clone(), lease_name(&lease)?))
     }
 }

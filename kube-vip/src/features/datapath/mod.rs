@@ -114,9 +114,10 @@ impl Datapaths {
     fn send_events(&mut self, transition: &Transition<'_>) {
         self.pending_events.retain(|_, (_, queued_at)| queued_at.elapsed() < EVENT_WINDOW);
 
-        // `news` holds the Services for which this node emits events.
-        let own_services = &transition.to.news;
-        let due = self.pending_events.extract_if(.., |name, _| own_services.contains_key(name));
+        let services_reported_by_this_node = &transition.to.news;
+        let due = self
+            .pending_events
+            .extract_if(.., |name, _| services_reported_by_this_node.contains_key(name));
         for (name, (note, _)) in due {
             let Some(service) = transition.config.services.get(&name) else { continue };
             self.events.tell(Event {
@@ -167,7 +168,7 @@ impl Feature for Datapaths {
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         Ok(Some(Self {
-            events: cluster.events(),
+            events: cluster.start_event_sender(),
             pending_events: BTreeMap::new(),
             policy: DeliveryPolicy::default(),
             frontends: CowMap::new(),

@@ -14,12 +14,13 @@ use crate::status::{Condition, Status, Style};
 use crate::view::{Mac, View};
 
 impl Driver for Dhcp {
-    /// Starts and stops DHCP clients to match the new plan. This happens in the last phase of a reconciliation
-    /// (`retire`), when the plan's links and addresses are in place.
+    /// Starts and stops DHCP clients to match the new plan. This is the hook for the last phase of a reconciliation,
+    /// when the plan's links and addresses are in place.
     fn retire(&mut self, transition: &Transition<'_>, _: &mut Outcome) -> Step<'_> {
         let fence = transition.fence.clone();
         // A client may send from a VIP's MAC address only while the fence confirms that this host owns the VIP.
         self.apply(transition.config, &transition.to.network, move |vip| fence.may_announce(vip));
+        // Nothing here is asynchronous, so return a completed future.
         done()
     }
 }
@@ -34,28 +35,31 @@ impl Feature for Dhcp {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         let Manager { control_plane, services, .. } = cluster.manager;
 
-        // `agreement` is the kind of the control plane's election.
-        let election_settings = match control_plane {
+        // The store copies its settings from an election's Lease. Prefer the control plane's, if it is elected by one.
+        let lease_settings = match control_plane {
             Some(plane) if plane.agreement == ElectionBackend::Lease => Some(&plane.lease),
             _ => services.as_ref().map(|services| &services.lease),
         };
-        let store = match election_settings {
+        let store = match lease_settings {
             Some(settings) => Some(cluster.store(DHCP_STORE, settings)?),
             None => None,
         };
 
-        // This is the inherent constructor `Dhcp::start`, not this trait method.
-        let dhcp = Self::start(store, cluster.events());
+        // This calls the inherent constructor, which spawns the DHCP task.
+        let dhcp = Self::start(store, cluster.start_event_sender());
         cluster.publisher.publish(dhcp.bindings());
         startup.watch(dhcp.interfaces());
         Ok(Some(dhcp))
     }
 
-    /// Tells the planner on which interfaces DHCP clients still run, and which of the clients' Kubernetes Leases this
-    /// host holds. The holder of such a Lease runs the client while its address has no owner.
+    /// Tells the planner on which interfaces DHCP clients still run, and which of their elections this host has won.
+    ///
+    /// Each client names a Kubernetes Lease (not a DHCP lease), where `None` is the main one. While no host owns the
+    /// client's address, the holder of that Lease runs the client.
     fn observe(&self, view: &mut View, holds_lease: &dyn Fn(Option<&LeaseName>) -> bool) {
-        let leases = view.config.network.dhcp.values().map(|client| &client.lease);
-        view.held_leases = leases.filter(|lease| holds_lease(lease.as_ref())).cloned().collect();
+        let election_leases = view.config.network.dhcp.values().map(|client| &client.lease);
+        view.held_leases =
+            election_leases.filter(|lease| holds_lease(lease.as_ref())).cloned().collect();
         view.dhcp_interfaces.clone_from(&self.interfaces.borrow());
     }
 

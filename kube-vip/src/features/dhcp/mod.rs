@@ -93,7 +93,8 @@ impl Dhcp {
         self.bindings.clone()
     }
 
-    /// The indices of the interfaces that clients still need. A VLAN link must outlive its last release.
+    /// The indices of the interfaces that clients still need. A VLAN link must stay until the last DHCP release message
+    /// has been sent on it.
     pub fn interfaces(&self) -> watch::Receiver<BTreeSet<u32>> {
         self.interfaces.clone()
     }

@@ -90,7 +90,7 @@ impl Record {
 
     /// Whether the recorded expiry time has passed, although the client has not recorded an end of the lease. The
     /// client may then have renewed the lease, but failed to write the new record.
-    fn has_expired_without_recorded_end(&self) -> bool {
+    fn may_have_unrecorded_renewal(&self) -> bool {
         // A client records the end of its lease by omitting the server.
         let has_recorded_end = self.server.is_none();
         let has_expired = self.time_since_expiry().is_some();
@@ -102,9 +102,9 @@ impl Record {
     /// If the record `may_be_outdated` and has expired, the previous client may have renewed the lease without
     /// recording that. The address then stays in use, unconfirmed, while the new client asks a server.
     pub(super) fn resume(&self, may_be_outdated: bool, now: Duration) -> Lease {
-        if may_be_outdated && self.has_expired_without_recorded_end() {
+        if may_be_outdated && self.may_have_unrecorded_renewal() {
             // A lease that is always renewed on time has at least this long left.
-            let [renew_after, _, expires_after] = self.timers;
+            let [renew_after, _rebind_after, expires_after] = self.timers;
             let remaining = Duration::from_secs(expires_after.saturating_sub(renew_after).into());
             return Lease::unconfirmed(self.address, now + remaining);
         }
@@ -116,8 +116,8 @@ impl Record {
     /// An expired lease normally has no address. But if the record `may_be_outdated`, the client may have renewed the
     /// lease since. The address then stays, unless the client itself has recorded that the lease is over.
     pub(super) fn binding(&self, may_be_outdated: bool) -> DhcpBinding {
-        let is_valid = self.time_since_expiry().is_none();
-        let has_address = is_valid || (may_be_outdated && self.has_expired_without_recorded_end());
+        let has_expired = self.time_since_expiry().is_some();
+        let has_address = !has_expired || (may_be_outdated && self.may_have_unrecorded_renewal());
         let Mac(mac) = Mac::parse(&self.mac).unwrap_or_default();
 
         DhcpBinding {

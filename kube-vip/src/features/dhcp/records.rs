@@ -72,7 +72,7 @@ impl Records {
 
     /// Notes the time if the watch of the store is interrupted now. Returns whether it has been interrupted recently,
     /// so that the records may lack renewals.
-    pub(super) fn check_for_outage(&mut self) -> bool {
+    pub(super) fn check_for_recent_api_outage(&mut self) -> bool {
         // Each watched kind of resource maps to its current interruption, if it has one. The store is a Lease object.
         let interruptions = self.freshness.resources();
         let is_interrupted = matches!(interruptions.get("leases"), Some(Some(_)));
@@ -105,10 +105,11 @@ impl Records {
         self.pending.borrow().contains_key(key).then_some(error)
     }
 
-    /// If there is no store, drops the outdated records of clients that no longer run on this host.
+    /// Drops the outdated records of clients that no longer run on this host. Does nothing if the nodes share their
+    /// records through the API server (the "store").
     ///
-    /// Without a store, other hosts learn a leased address from DNS. A record is therefore kept only until DNS must
-    /// have caught up, or until its lease ends.
+    /// Without that, other hosts learn a leased address from DNS. A record is then dropped after [`DNS_DELAY`] or when
+    /// its lease ends, whichever comes first.
     pub(super) fn prune_local_records(&mut self, is_running: impl Fn(&str) -> bool) {
         let has_store = self.store_updates.is_some();
         if !has_store && let Some(all) = &mut self.all {

@@ -20,9 +20,9 @@ pub(super) struct Renewals {
 
 #[derive(Default)]
 struct Schedule {
-    next_renew_one: Duration,
+    next_single_renewal_at: Duration,
     /// The earliest time for all clients to renew again.
-    next_renew_all: Duration,
+    next_mass_renewal_at: Duration,
     /// Some clients fail while others do not.
     has_mixed_results: bool,
 }
@@ -58,7 +58,7 @@ impl Renewals {
 
 impl Schedule {
     fn new(now: Duration) -> Self {
-        Self { next_renew_one: now + RENEWAL_INTERVAL, ..Self::default() }
+        Self { next_single_renewal_at: now + RENEWAL_INTERVAL, ..Self::default() }
     }
 
     /// Returns how many of a link's DHCP `clients` should renew now, given how many of them are `failing`, and
@@ -71,11 +71,11 @@ impl Schedule {
         let have_results_diverged = are_results_mixed && !self.has_mixed_results;
         self.has_mixed_results = are_results_mixed;
 
-        if have_results_diverged && self.next_renew_all <= now {
-            self.next_renew_all = now + RENEWAL_INTERVAL + PAUSE_PER_CLIENT * clients as u32;
+        if have_results_diverged && self.next_mass_renewal_at <= now {
+            self.next_mass_renewal_at = now + RENEWAL_INTERVAL + PAUSE_PER_CLIENT * clients as u32;
             clients
-        } else if self.next_renew_one <= now {
-            self.next_renew_one = now + RENEWAL_INTERVAL;
+        } else if self.next_single_renewal_at <= now {
+            self.next_single_renewal_at = now + RENEWAL_INTERVAL;
             1
         } else {
             0

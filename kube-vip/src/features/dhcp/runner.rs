@@ -131,10 +131,10 @@ impl Runner {
     /// Starts and stops DHCP sessions to match the plan and the shared lease records, and reports the clients that
     /// cannot run.
     fn sync_sessions(&mut self) {
-        let may_be_outdated = self.records.check_for_outage();
+        let records_may_lack_renewals = self.records.check_for_recent_api_outage();
         self.release_removed_clients();
         self.stop_outdated_sessions();
-        self.start_sessions(may_be_outdated);
+        self.start_sessions(records_may_lack_renewals);
         self.report_failures();
     }
 
@@ -332,13 +332,12 @@ impl Runner {
             }
             may_have_changed |= session.receive(&frame, config, now);
 
-            if let Some(address) = frame.query
-                && session.answers_for(address, config)
+            if let Some(queried_address) = frame.query
+                && session.answers_for(queried_address, config)
                 && may_send(&self.inputs, session)
             {
-                // An announcement ends with the frame that serves as an answer: an ARP reply or a neighbour
-                // advertisement.
-                answer = frames::announcement(session.attachment.mac, address).pop();
+                // The answer is an ARP reply or a neighbour advertisement. That is the last frame of an announcement.
+                answer = frames::announcement(session.attachment.mac, queried_address).pop();
             }
         }
 
@@ -353,11 +352,12 @@ impl Runner {
     /// For a client that runs on this host, the address comes from its session instead of its record. A record expires
     /// by the wall clock, so a jump of that clock could otherwise end a valid lease.
     fn bindings(&mut self) -> Option<DhcpBindings> {
-        let may_be_outdated = self.records.check_for_outage();
+        // Other nodes cannot record their renewals while the API server is unreachable.
+        let records_may_lack_renewals = self.records.check_for_recent_api_outage();
 
         let mut bindings = DhcpBindings::new();
         for (key, record) in self.records.all()? {
-            let mut binding = record.binding(may_be_outdated);
+            let mut binding = record.binding(records_may_lack_renewals);
             if let Some(session) = self.sessions.get(key) {
                 binding.address = session.address();
             }

@@ -45,17 +45,18 @@ pub(super) struct Session {
     /// The serial of the record that this session has resumed or written.
     pub(super) serial: u32,
     /// The lease as of the last [`take_lease_change`](Self::take_lease_change).
-    recorded: Option<Lease>,
+    last_recorded_lease: Option<Lease>,
     error: Option<Error>,
     /// The event reasons that have been reported since the last lease.
     reported_reasons: BTreeSet<&'static str>,
     /// Holds the multicast memberships of an IPv6 client.
-    groups: Option<Socket>,
+    multicast_socket: Option<Socket>,
 }
 
 impl Session {
-    /// Starts a DHCP client. It resumes the lease in its `record`, or else tries to keep the address that it already
-    /// has, if any. `may_be_outdated` says that the record may lack a recent renewal.
+    /// Starts a DHCP client with these `settings`, on the interface and MAC address in `attachment`. It resumes the
+    /// lease in its `record`, or else tries to keep the address that it already has, if any. `may_be_outdated` says
+    /// that the record may lack a recent renewal.
     pub(super) fn new(
         settings: &Arc<DhcpClient>,
         attachment: Attachment,
@@ -82,6 +83,7 @@ impl Session {
             // The address to ask the server for.
             hint: settings.hint,
             attempts: settings.attempts,
+            // Whether to check that no other host uses an offered address.
             probes: inputs.config.conflict_detection,
             seed: RandomState::new().hash_one(now),
         };
@@ -90,14 +92,15 @@ impl Session {
             attachment,
             iaid,
             other_iaids,
+            // The protocol's state machine.
             client: Client::new(options, lease.clone(), now),
             // The record's version number, which grows with each write.
             serial: record.map_or(0, |record| record.serial),
-            recorded: lease,
+            last_recorded_lease: lease,
             sent_at: None,
             error: None,
             reported_reasons: BTreeSet::new(),
-            groups: None,
+            multicast_socket: None,
         };
         session.join_multicast_groups();
         session
@@ -228,16 +231,16 @@ impl Session {
         is_record_missing: bool,
         now: Duration,
     ) -> Option<Record> {
-        let has_changed = self.client.lease() != self.recorded.as_ref();
+        let has_changed = self.client.lease() != self.last_recorded_lease.as_ref();
         let is_confirmed = self.client.lease().is_some_and(|lease| lease.server.is_some());
         let must_restore_record = is_record_missing && is_confirmed;
         if !has_changed && !must_restore_record {
             return None;
         }
 
-        let previous_address = self.recorded.as_ref().map(|lease| lease.address);
+        let previous_address = self.last_recorded_lease.as_ref().map(|lease| lease.address);
         let current = self.client.lease().cloned();
-        self.recorded.clone_from(&current);
+        self.last_recorded_lease.clone_from(&current);
         self.serial = self.serial.saturating_add(1);
         // There is no need any more to guess the ID (IAID) under which an inherited IPv6 address was leased.
         self.other_iaids.clear();
@@ -304,7 +307,7 @@ impl Session {
         if let Err(error) = &socket {
             warn!(%error, "failed to join multicast groups for DHCPv6");
         }
-        self.groups = socket.ok();
+        self.multicast_socket = socket.ok();
     }
 
     /// Opens a socket whose only purpose is to hold this client's multicast memberships: the solicited-node groups of
@@ -324,8 +327,9 @@ impl Session {
     }
 }
 
-/// The IDs (IAIDs) under which a DHCPv6 server may have leased an address that has no record: this client's `own`, 0,
-/// and the last four bytes of each node's MAC address.
+/// Guesses the ID (IAID) under which a DHCPv6 server has leased an address that this agent has no lease record for. Go
+/// kube-vip may have obtained it, on any node. The candidates are this client's `own` ID, 0, and the last four bytes of
+/// each node's MAC address.
 fn candidate_iaids(own: u32, inputs: &Inputs) -> Vec<u32> {
     let mut iaids = vec![own, 0];
     for Mac([_, _, tail @ ..]) in &inputs.plan.node_macs {

@@ -46,14 +46,14 @@ const FILTER: [SockFilter; 19] = {
 };
 
 /// Offsets in an Ethernet frame.
-const ETHERTYPE: usize = 12;
-const IP_HEADER: usize = 14;
-const IPV6_NEXT_HEADER: usize = IP_HEADER + 6;
-const IPV6_PAYLOAD: usize = IP_HEADER + 40;
-const SOLICITED_TARGET: usize = IPV6_PAYLOAD + 8;
-const ARP_OPERATION: usize = 20;
-const ARP_SENDER: usize = 28;
-const ARP_TARGET: usize = 38;
+const ETHERTYPE_OFFSET: usize = 12;
+const IP_HEADER_OFFSET: usize = 14;
+const IPV6_NEXT_HEADER_OFFSET: usize = IP_HEADER_OFFSET + 6;
+const IPV6_PAYLOAD_OFFSET: usize = IP_HEADER_OFFSET + 40;
+const SOLICITED_TARGET_OFFSET: usize = IPV6_PAYLOAD_OFFSET + 8;
+const ARP_OPERATION_OFFSET: usize = 20;
+const ARP_SENDER_OFFSET: usize = 28;
+const ARP_TARGET_OFFSET: usize = 38;
 
 /// The parts of a frame that concern a DHCP client. An ARP request is both a claim and a query.
 #[derive(Debug, Default)]
@@ -76,29 +76,30 @@ pub(super) struct RawReply<'a> {
 /// Extracts what concerns DHCP clients from an Ethernet frame: a server's reply, another host's claim to an address, or
 /// an ARP or neighbour query. UDP checksums are not verified, because virtual links deliver them unfinished.
 pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
-    const MIN_LENGTH: usize = ARP_OPERATION + 2;
+    // This length covers the bytes that are indexed directly below.
+    const MIN_LENGTH: usize = ARP_OPERATION_OFFSET + 2;
     if frame.len() < MIN_LENGTH {
         return None;
     }
 
-    let ethertype = i32::from(u16::from_be_bytes(bytes_at(frame, ETHERTYPE)?));
+    let ethertype = i32::from(u16::from_be_bytes(bytes_at(frame, ETHERTYPE_OFFSET)?));
     let is_ipv6 = ethertype == libc::ETH_P_IPV6;
 
     let mut parsed = Frame { claim: frames::claim(frame), ..Frame::default() };
     match ethertype {
         libc::ETH_P_IP => {
             // The low four bits of the first byte are the header's length in 32-bit words.
-            let header_length = 4 * usize::from(frame[IP_HEADER] & 0xf);
-            parsed.reply = udp_reply(frame, IP_HEADER + header_length, is_ipv6);
+            let header_length = 4 * usize::from(frame[IP_HEADER_OFFSET] & 0xf);
+            parsed.reply = udp_reply(frame, IP_HEADER_OFFSET + header_length, is_ipv6);
         }
-        libc::ETH_P_IPV6 if frame[IPV6_NEXT_HEADER] == frames::UDP => {
-            parsed.reply = udp_reply(frame, IPV6_PAYLOAD, is_ipv6);
+        libc::ETH_P_IPV6 if frame[IPV6_NEXT_HEADER_OFFSET] == frames::UDP => {
+            parsed.reply = udp_reply(frame, IPV6_PAYLOAD_OFFSET, is_ipv6);
         }
         libc::ETH_P_IPV6 if is_neighbour_solicitation(frame) => {
-            parsed.query = Some(bytes_at::<16>(frame, SOLICITED_TARGET)?.into());
+            parsed.query = Some(bytes_at::<16>(frame, SOLICITED_TARGET_OFFSET)?.into());
         }
         libc::ETH_P_ARP if is_arp_query(frame) => {
-            parsed.query = Some(bytes_at::<4>(frame, ARP_TARGET)?.into());
+            parsed.query = Some(bytes_at::<4>(frame, ARP_TARGET_OFFSET)?.into());
         }
         _ => {}
     }
@@ -108,15 +109,15 @@ pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
 /// Whether an ICMPv6 frame is a neighbour solicitation.
 fn is_neighbour_solicitation(frame: &[u8]) -> bool {
     const NEIGHBOUR_SOLICITATION: u8 = 135;
-    frame.get(IPV6_PAYLOAD) == Some(&NEIGHBOUR_SOLICITATION)
+    frame.get(IPV6_PAYLOAD_OFFSET) == Some(&NEIGHBOUR_SOLICITATION)
 }
 
 /// Whether an ARP frame asks for another host's address. A request for the sender's own address is an announcement
 /// instead.
 fn is_arp_query(frame: &[u8]) -> bool {
     const REQUEST: [u8; 2] = [0, 1];
-    bytes_at(frame, ARP_OPERATION) == Some(REQUEST)
-        && bytes_at::<4>(frame, ARP_SENDER) != bytes_at::<4>(frame, ARP_TARGET)
+    bytes_at(frame, ARP_OPERATION_OFFSET) == Some(REQUEST)
+        && bytes_at::<4>(frame, ARP_SENDER_OFFSET) != bytes_at::<4>(frame, ARP_TARGET_OFFSET)
 }
 
 /// Extracts the payload and the sender's MAC address from an Ethernet frame whose UDP header is at `offset`.

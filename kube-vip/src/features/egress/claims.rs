@@ -50,10 +50,10 @@ struct Claimer {
 }
 
 /// Publishes all nodes' claims on source ports to `ports`, and keeps this node's claim in line with the driver's
-/// `requests`. A claim is a set of blocks of 256 ports, and is kept in the `store` that the nodes share.
+/// `requests`. A claim is a set of blocks of 256 ports, and is kept under `key` in the `store` that the nodes share.
 ///
-/// `key` names this instance's record in the store. Returns `None` when a channel closes, and runs for ever otherwise.
-/// It does not contact the API server before the first request.
+/// It does not contact the API server until the driver has sent something. It runs until a channel closes. The return
+/// type only serves to allow `?`.
 pub(super) async fn run(
     mut store: Store,
     node: String,
@@ -74,7 +74,8 @@ pub(super) async fn run(
 
         let mut claims = claimer.load_claims(&entries, demand.as_ref());
 
-        // Newly claimed blocks wait a moment, because the VIP's owner drops their replies until it has learned of them.
+        // Edit the claims that are published, so that new blocks are not used at once. The VIP's owner drops their
+        // replies until it has learned of them.
         let new_blocks_usable_at = match claims.get_mut(&claimer.node) {
             Some(own_claim) => claimer.postpone_new_blocks(own_claim, &installed),
             None => None,
@@ -93,6 +94,7 @@ pub(super) async fn run(
             && claimer.would_change(&entries, demand, &idle_blocks)
             && let Err(cause) = claimer.write_claims(&mut store, demand, &idle_blocks).await
         {
+            // The next iteration publishes this error.
             write_error = Some(format!("cannot claim source ports: {cause}"));
             sleep(RETRY).await;
             continue;
@@ -135,10 +137,11 @@ fn merge_blocks(all: &mut BTreeMap<IpAddr, Blocks>, more: BTreeMap<IpAddr, Block
 }
 
 impl Claimer {
-    /// Parses the store's `entries`, and returns each node's claim on source ports.
+    /// Parses the store's `entries`, each of which is a node's record of the source ports that it has claimed. Returns
+    /// those claims by node.
     ///
-    /// It also notes which of those nodes are missing from the cluster, and keeps a copy of the records in case they
-    /// are deleted.
+    /// Also notes which of those nodes have left the cluster. `demand` has the list of the cluster's nodes, if it is
+    /// known.
     fn load_claims(
         &mut self,
         entries: &Entries,
@@ -148,9 +151,9 @@ impl Claimer {
         self.restore_deleted_records(&mut entries);
 
         let claims = claims_by_node(&entries);
-        self.note_unknown_nodes(&claims, demand);
+        self.note_missing_nodes(&claims, demand);
 
-        // Keep a copy from which to restore the records, should this node's disappear from the store.
+        // Keep a copy, to restore the entries if the store is deleted.
         let has_own_record = entries.contains_key(&self.key);
         if has_own_record {
             self.last_records = entries;
@@ -158,9 +161,9 @@ impl Claimer {
         claims
     }
 
-    /// Tracks since when each node with a claim has been missing from the cluster's nodes, which `demand` lists.
-    /// Without such a list, no node counts as missing.
-    fn note_unknown_nodes(
+    /// Tracks since when each node with a claim on source ports has been missing from the cluster. Besides this node's
+    /// needs, `demand` lists the cluster's nodes. Without that list, no node counts as missing.
+    fn note_missing_nodes(
         &mut self,
         claims: &BTreeMap<String, PortClaim>,
         demand: Option<&Demand>,
@@ -198,8 +201,8 @@ impl Claimer {
     ) -> Result<(), String> {
         let result = store.update(|latest| self.update_claims(latest, demand, idle)).await;
         if result.is_err() {
-            // The claims of long-missing nodes get removed. The list of Nodes may be stale while the API server is
-            // unreachable, so restart those timers.
+            // The API server may be unreachable, and the list of Nodes stale. Forget how long nodes have been missing
+            // from it, so that none loses its claim for that reason.
             self.nodes_missing_since.clear();
         }
         result
@@ -208,8 +211,8 @@ impl Claimer {
     /// Keeps this node from using newly claimed blocks of source ports for [`SETTLE_TIME`], because the VIP's owner
     /// drops their replies until it has learned of them. Returns the end of the wait, if there is one.
     ///
-    /// During the wait, the blocks that are not `installed` in the NAT rules yet move from `active` to `draining`,
-    /// which gets no new connections. A VIP that would be left without an active block does not wait.
+    /// A block is new if it is `active` in the claim, but not yet `installed` in the NAT rules. A VIP that has only new
+    /// blocks does not wait.
     fn postpone_new_blocks(
         &mut self,
         own_claim: &mut PortClaim,
@@ -230,6 +233,7 @@ impl Claimer {
 
             has_gained_blocks = true;
             if must_wait {
+                // `draining` means claimed, but not to be used for new connections. That suits these blocks too.
                 let new_blocks = active.extract_if(.., |block| !installed_blocks.contains(block));
                 own_claim.draining.entry(*vip).or_default().extend(new_blocks);
             }
@@ -237,13 +241,16 @@ impl Claimer {
 
         // The deadline is kept until the new blocks are installed, so that the wait does not start again.
         self.new_blocks_usable_at = has_gained_blocks.then_some(usable_at);
-        (has_gained_blocks && must_wait).then_some(usable_at)
+
+        let is_waiting = has_gained_blocks && must_wait;
+        is_waiting.then_some(usable_at)
     }
 
-    /// Repairs the store's `entries` after they have been deleted, which shows in this node's record being missing. The
-    /// last known records are added back, except where `entries` has a newer one.
+    /// Adds the last known records back to `entries` if the store has been deleted. A missing record for this node is
+    /// the sign of that.
     fn restore_deleted_records(&self, entries: &mut Entries) {
         if !entries.contains_key(&self.key) {
+            // Start from the old records, and overwrite them with those that have been written since.
             let newer = std::mem::replace(entries, self.last_records.clone());
             entries.extend(newer);
         }

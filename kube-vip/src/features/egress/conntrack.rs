@@ -78,7 +78,7 @@ fn pod_translated_to(nat: &Nat, address: IpAddr, vip: IpAddr) -> Option<&str> {
 /// Whether the connection is a Pod's UDP flow whose conntrack entry has the wrong source port. That is so if the policy
 /// has changed between keeping the Pod's port and translating it.
 fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy) -> bool {
-    let Connection { protocol, client_port, .. } = *connection;
+    let Connection { protocol, client_port: pod_port, .. } = *connection;
     let (source, translated) = source_before_and_after_nat(connection);
     let Some(pod) = nat.pods.get(&source) else { return false };
     if protocol != Protocol::Udp as u8 {
@@ -86,11 +86,12 @@ fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy
     }
 
     pod.rules.iter().any(|rule| {
-        let was_preserved = keeps_port(old, rule.vip, source, client_port);
-        let is_preserved = keeps_port(new, rule.vip, source, client_port);
-        // For some flows, the VIP is written into the packets after conntrack. Their entry still has the Pod's address.
+        let kept_port_before = keeps_port(old, rule.vip, source, pod_port);
+        let keeps_port_now = keeps_port(new, rule.vip, source, pod_port);
+        // If the eBPF load balancer handles a flow's replies, conntrack must know the flow by the Pod's address. The
+        // VIP is then written into the packets later.
         let may_use_rule = translated == rule.vip || translated == source;
-        was_preserved != is_preserved && may_use_rule
+        kept_port_before != keeps_port_now && may_use_rule
     })
 }
 

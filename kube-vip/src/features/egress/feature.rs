@@ -132,9 +132,9 @@ impl Feature for EgressFeature {
         Ok(Some(egress))
     }
 
-    /// Tells the task that watches Pods which Services have egress, and adds the latest Pods and claims on source ports
-    /// to the planner's `view`.
-    fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
+    /// Tells the task that watches Pods which Services have egress, and whether any has `kube-vip.io/egress-strict`.
+    /// Then adds the latest Pods and claims on source ports to the planner's `view`.
+    fn observe(&self, view: &mut View, _holds_lease: &dyn Fn(Option<&LeaseName>) -> bool) {
         send_if_changed(&self.is_strict, !view.config.features.strict_egress.is_empty());
         send_if_changed(&self.services, Arc::clone(&view.config.egress));
 

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::services::Families;
 
 use super::relay::{
-    IS_SYN, MAX_COPIES, PROTOCOLS_WITH_PORTS, icmp_numbers, match_once_by_ttl, match_portless,
+    IS_SYN, MAX_COPIES, PROTOCOLS_WITH_PORTS, icmp_numbers, match_and_lower_ttl, match_portless,
     relay_by_claimed_port, relay_by_port, relay_by_quoted_port,
 };
 use super::table::{
@@ -88,8 +88,11 @@ fn write_forwarding_chain(out: &mut Writer<'_>, node: IpAddr, interface: u32) {
     );
 }
 
-/// Writes the rules that relay replies to the VIPs of the writer's current IP family. Each VIP gets a chain that copies
-/// packets without a port to all nodes, and forwards the others to the node that uses their port.
+/// Writes the rules that relay replies to the VIPs of the writer's current IP family. `scope` says whether that covers
+/// all replies, or only large ones.
+///
+/// Each VIP gets a chain. It copies later fragments and protocols without ports to all nodes, and forwards other
+/// packets to the node that uses their port.
 fn write_family(
     out: &mut Writer<'_>,
     relays: &BTreeMap<IpAddr, Relay>,
@@ -101,17 +104,20 @@ fn write_family(
         if vip.is_ipv4() != out.v4 || relay.nodes.is_empty() {
             continue;
         }
+        // The UDP source ports that Pods keep untranslated.
         let Some(fixed_ports) = policy.ports.get(vip) else { continue };
 
         let chain = &chain_name("vip", *vip);
         out.add_rule(family_chain, &[out.destination(), equals(&octets(*vip)), Do(Goto(chain))]);
+        // Both calls append their rules to that chain.
         copy_portless_to_all_nodes(out, *vip, relay, policy);
         write_vip_chains(out, *vip, relay, fixed_ports, scope);
     }
 }
 
 /// Adds the rule that sends packets of the writer's IP family to that family's chain, and returns the chain's name. It
-/// matches only frames that are addressed to this host, and that are within `scope`.
+/// matches only frames that are addressed to this host. With `Scope::LargeReplies`, it matches only large IPv4 packets
+/// without the DF bit.
 fn add_family_entry_rule(out: &mut Writer<'_>, scope: Scope) -> &'static str {
     let (chain, ethertype) =
         if out.v4 { ("ipv4", libc::ETH_P_IP) } else { ("ipv6", libc::ETH_P_IPV6) };
@@ -119,7 +125,7 @@ fn add_family_entry_rule(out: &mut Writer<'_>, scope: Scope) -> &'static str {
 
     let mut rule = vec![Load(Meta::Protocol, Register::One), equals(&ethertype)];
 
-    // This scope is used only for IPv4. It covers the packets that the Pod's node may have to fragment.
+    // The Pod's node may have to fragment such a packet. The usual relay rules would prevent that by setting DF.
     if scope == Scope::LargeReplies {
         // No flag is set, so the packet is no fragment and lacks the DF bit.
         let match_no_flags = [header(IPV4_FLAGS_AND_FRAGMENT_OFFSET, 2), equals(&[0; 2])];
@@ -139,8 +145,8 @@ fn add_family_entry_rule(out: &mut Writer<'_>, scope: Scope) -> &'static str {
 /// Writes the chains that forward a VIP's replies to the node that uses their destination port or ICMP echo ID. `fixed`
 /// describes the UDP source ports that Pods keep untranslated.
 ///
-/// With `Scope::LargeReplies` the chains handle only UDP and echo replies. With `Scope::AllReplies` they also handle
-/// TCP, SCTP and ICMP errors.
+/// With `Scope::LargeReplies` the chains handle only UDP and echo replies, and leave the rest to the IPv4 relay table.
+/// With `Scope::AllReplies` they also handle TCP, SCTP and ICMP errors.
 fn write_vip_chains(
     out: &mut Writer<'_>,
     vip: IpAddr,
@@ -159,8 +165,9 @@ fn write_vip_chains(
         }
     }
 
-    // Replies to the source ports that this node's own Pods keep stay here.
-    for (first, last) in &fixed.kept {
+    // Local Pods send from these port ranges, so their replies are not relayed.
+    let local_port_ranges = &fixed.kept;
+    for (first, last) in local_port_ranges {
         let range = [first.to_be_bytes(), last.to_be_bytes()];
         out.add_rule_from_parts(
             port_chain,
@@ -174,11 +181,11 @@ fn write_vip_chains(
 
 /// Ends a VIP's chain with the rules for ICMP, and accepts the packets of any other protocol that get that far.
 ///
-/// An echo reply is forwarded to the node that uses its echo ID. With `Scope::AllReplies`, an ICMP error is forwarded
-/// to the node that sent the packet which it quotes.
+/// Each node has its own blocks of the VIP's source ports, and uses the same numbers as ICMP echo IDs. So an echo reply
+/// is forwarded to the node whose block contains its ID.
 ///
-/// Nodes claim echo IDs together with source ports, so an ID is looked up like a port. `fixed` describes the UDP source
-/// ports that Pods keep untranslated.
+/// With `Scope::AllReplies`, an ICMP error is forwarded by the source port of the packet that it quotes. That may be
+/// one of the `fixed` UDP ports, which Pods keep untranslated.
 fn write_icmp_chains(
     out: &mut Writer<'_>,
     vip: IpAddr,
@@ -206,8 +213,8 @@ fn write_icmp_chains(
     }
 }
 
-/// Writes the rules that copy a VIP's packets to its nodes, at most [`MAX_COPIES`], if they have no port by which to
-/// find the right one: later fragments, and protocols such as ESP. The original continues to this node's conntrack.
+/// Writes the rules for a VIP's packets that have no port, such as later fragments and ESP. Nothing shows which node
+/// such a packet is for, so up to [`MAX_COPIES`] nodes get a copy. The original continues to this node's conntrack.
 fn copy_portless_to_all_nodes(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, policy: &Policy) {
     const DESTINATION_MAC_OFFSET: u32 = 0;
     const SOURCE_MAC_OFFSET: u32 = 6;
@@ -215,17 +222,17 @@ fn copy_portless_to_all_nodes(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, 
     let vip_chain = &chain_name("vip", vip);
     let copy_chain = &chain_name("others", vip);
 
-    // `match_once_by_ttl` lowers the TTL to a value that it no longer matches, so that no copy is copied again.
+    // A packet is copied only while its TTL is high. The rule then lowers it, so that no copy is copied again.
     for condition in [match_later_fragment(out), match_portless(out)] {
         out.add_rule_from_parts(
             vip_chain,
-            &[&condition, &match_once_by_ttl(out), &[Do(Goto(copy_chain))]],
+            &[&condition, &match_and_lower_ttl(out), &[Do(Goto(copy_chain))]],
         );
     }
 
+    let interface_by_node = &policy.neighbours;
     for node in relay.nodes.keys().take(MAX_COPIES) {
-        // Look up the interface that leads to the node.
-        let Some(interface_index) = policy.neighbours.get(node) else { continue };
+        let Some(interface_index) = interface_by_node.get(node) else { continue };
         let Some([Mac(destination), Mac(source)]) = policy.macs.get(node) else { continue };
 
         let set_macs = [

@@ -28,7 +28,7 @@ use tracing::{info, warn};
 
 use self::claims::Request;
 pub(super) use self::feature::EgressFeature;
-use self::table::{Tables, remove_ingress, write_ingress};
+use self::table::{Tables, remove_netdev_table, write_ingress};
 use super::interface::send_if_changed;
 use super::interface::{Registration, register};
 use crate::linux::netfilter::{Family, Filter, Hook, NetfilterError};
@@ -53,7 +53,7 @@ pub struct Egress {
     /// What the tables hold; `None` while they may be an earlier agent's.
     nat: Option<(Nat, Policy)>,
     relays: Option<(BTreeMap<IpAddr, Relay>, Policy)>,
-    strict: Option<Strict>,
+    written_strict_rules: Option<Strict>,
     requests: watch::Sender<Option<Request>>,
     error: Option<String>,
 }
@@ -66,8 +66,9 @@ impl Egress {
             Tables::new(format!("kube-vip-{instance}.egress"), Hook::SnatPostroutingFirst);
         let relay_tables = Tables::new(format!("kube-vip-{instance}.relay"), Hook::AfterConntrack);
 
-        // These tables drop untranslated connections for `kube-vip.io/egress-strict`. They also block unknown Pods.
-        // That rule must expire, or new Pods would stay blocked for ever without an agent.
+        // These tables drop untranslated connections for `kube-vip.io/egress-strict`. One rule also blocks the Pods
+        // that the agent has not seen yet. `lifetime` applies only to that rule: without an agent, it would block them
+        // for ever.
         let mut strict_tables =
             Tables::new(format!("kube-vip-{instance}.strict"), Hook::SnatPostrouting);
         strict_tables.lifetime = Some(UNKNOWN_POD_BLOCK_TIME);
@@ -79,7 +80,7 @@ impl Egress {
             strict_tables,
             nat: None,
             relays: None,
-            strict: None,
+            written_strict_rules: None,
             requests: watch::Sender::default(),
             error: None,
         }
@@ -102,16 +103,21 @@ impl Egress {
         }
     }
 
-    /// Writes what has changed. An audit also restores deleted tables.
+    /// Writes the nftables rules for egress if they have changed. With `is_audit`, the periodic comparison with the
+    /// kernel, also restores deleted tables.
+    ///
+    /// This applies only `plan`. The rules that need further inputs, such as those for `kube-vip.io/egress-strict`, are
+    /// omitted.
     pub fn apply(&mut self, plan: &EgressPlan, is_audit: bool) {
-        self.apply_rules(plan, &Policy::default(), None, is_audit);
+        let strict_rules = None;
+        self.apply_rules(plan, &Policy::default(), strict_rules, is_audit);
     }
 
-    /// Writes the nftables rules for egress if they have changed, and keeps any error. Then asks for the source ports
+    /// Writes the nftables rules for egress if they have changed, and stores any error. Then asks for the source ports
     /// that the plan needs. An audit, the periodic comparison with the kernel, also restores deleted tables.
     ///
-    /// `plan` has the source NAT, and the relays that pass replies on to other nodes. `policy` adds details such as the
-    /// ports that Pods keep. `strict` has the rules for `kube-vip.io/egress-strict`.
+    /// `plan` has the source NAT, and the relays that pass replies on to other nodes. `policy` adds details, such as
+    /// which source ports stay untranslated. `strict` has the rules for `kube-vip.io/egress-strict`.
     fn apply_rules(
         &mut self,
         plan: &EgressPlan,
@@ -121,9 +127,10 @@ impl Egress {
     ) {
         let is_current = is_up_to_date(self.nat.as_ref(), &plan.nat, policy)
             && is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
-            && self.strict == strict;
-        // `nat.cluster` lists the cluster's networks. The planner fills it in only if some Service has egress.
-        let has_egress = !plan.nat.cluster.is_empty();
+            && self.written_strict_rules == strict;
+        // The planner lists the cluster's networks only if some Service has egress.
+        let cluster_networks = &plan.nat.cluster;
+        let has_egress = !cluster_networks.is_empty();
 
         if !is_current || (is_audit && has_egress) {
             let result = self.write_tables(plan, policy, strict);
@@ -138,10 +145,11 @@ impl Egress {
         self.request_ports(plan);
     }
 
-    /// Tells the background task that claims source ports which ones this node needs, and which its NAT rules use.
+    /// Sends this node's need for source ports, and the ports that its NAT rules use, to the background task that
+    /// claims them.
     ///
-    /// The first request starts the task's work, so it waits until there is an egress VIP. Later requests are always
-    /// sent, so that the task releases the ports when the last VIP is gone.
+    /// The task is idle until its first message, so none is sent before there is an egress VIP. From then on one is
+    /// always sent, so that the task releases the ports when the last VIP is gone.
     fn request_ports(&self, plan: &EgressPlan) {
         // `relays` has an entry for each egress VIP.
         let has_egress_vips = !plan.relays.is_empty();
@@ -192,30 +200,32 @@ impl Egress {
         Ok(())
     }
 
-    /// Rewrites the tables for `kube-vip.io/egress-strict` if the `planned` rules differ from theirs, or a table has
-    /// been deleted. Otherwise, and without planned rules, it only restarts the timer after which their rules expire.
+    /// Writes the `planned` rules for `kube-vip.io/egress-strict` if they have changed, or if a table has been deleted.
+    /// If nothing is written, only restarts the timer of the rule that expires without an agent.
     fn write_strict_tables(
         &mut self,
         filter: &Filter,
         planned: Option<Strict>,
     ) -> Result<(), NetfilterError> {
         if let Some(planned) = planned
-            && (self.strict.as_ref() != Some(&planned) || self.strict_tables.is_any_deleted(filter))
+            && (self.written_strict_rules.as_ref() != Some(&planned)
+                || self.strict_tables.is_any_deleted(filter))
         {
             self.strict_tables.write(filter, |out| strict::write(out, &planned))?;
-            self.strict = Some(planned);
+            self.written_strict_rules = Some(planned);
             return Ok(());
         }
         self.strict_tables.restart_expiry(filter)
     }
 
-    /// Whether the NAT and relay tables that an earlier agent has left must stay as they are. They are better than this
-    /// agent's plan while that is partial, because the Pods or the claims on source ports have not been read yet.
-    fn must_keep_inherited_tables(&self, filter: &Filter, plan: &EgressPlan) -> bool {
+    /// Whether the NAT and relay tables that an earlier agent has left must stay as they are. This agent's plan is
+    /// partial until it has read the Pods and the claims on source ports. Writing that plan could remove rules that are
+    /// still needed.
+    fn must_keep_inherited_tables(&self, netfilter: &Filter, plan: &EgressPlan) -> bool {
         let has_egress_vips = !plan.relays.is_empty();
         let is_first_write = self.relays.is_none();
         let is_starting = plan.is_partial && has_egress_vips && is_first_write;
-        is_starting && (self.nat_tables.exist(filter) || self.relay_tables.exist(filter))
+        is_starting && (self.nat_tables.exist(netfilter) || self.relay_tables.exist(netfilter))
     }
 
     /// Writes the rules that pass replies on to the node whose Pod they are for.
@@ -264,7 +274,7 @@ impl Egress {
         // A kernel without nftables has nothing to remove.
         let Ok(filter) = &Filter::open() else { return Ok(()) };
         self.relay_tables.remove(filter)?;
-        remove_ingress(filter, &self.relay_tables.name)?;
+        remove_netdev_table(filter, &self.relay_tables.name)?;
 
         let may_use_tunnels = match &self.nat {
             // Each of the policy's firewall marks routes into a tunnel.
@@ -289,7 +299,8 @@ impl Egress {
     pub fn clear(&mut self) -> anyhow::Result<bool> {
         // A kernel without nftables has nothing to remove.
         let Ok(filter) = Filter::open() else { return Ok(false) };
-        remove_ingress(&filter, &self.relay_tables.name)?;
+        // A netdev table of the same name supplements the IPv4 and IPv6 relay tables.
+        remove_netdev_table(&filter, &self.relay_tables.name)?;
 
         // The strict tables are those for `kube-vip.io/egress-strict`.
         let mut found = false;

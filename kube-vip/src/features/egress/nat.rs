@@ -8,7 +8,7 @@
 
 use std::net::IpAddr;
 
-use super::selection::{add_selection_rules, match_other_mac, skip_cluster};
+use super::selection::{add_rule_for_other_mac, add_selection_rules, skip_cluster};
 use super::table::{
     ENTRY, IS_UDP, SOURCE_PORT, Writer, chain_name, consecutive_ranges, equals, octets,
     port_within, ports_of_blocks,
@@ -32,8 +32,8 @@ const NEEDS_SOURCE_REWRITE: [u8; 4] = 0x6c_u32.to_ne_bytes();
 const IS_OUTBOUND: [Expression<'_>; 2] =
     [Track(ConntrackKey::Direction, Register::One), equals(&[0])];
 
-/// Writes the source NAT rules for the writer's IP family. A packet passes from its Pod's chain through the chains of
-/// the Pod's Services, which select by destination, to the chain of a VIP, which translates it.
+/// Writes the source NAT rules for the writer's IP family. A packet passes through these chains: `ENTRY`, `PODS`, its
+/// Pod's chain, those of the Pod's Services, which select by destination, and that of a VIP, which translates it.
 pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     let v4 = out.v4;
 
@@ -47,7 +47,8 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     }
 
     for (address, pod) in nat.pods.iter().filter(|(address, _)| address.is_ipv4() == v4) {
-        // The entry rule is added with the first Pod, so that a table without Pods gets none.
+        // The entry rule is added with the first Pod, so that a table without Pods gets none. `declare_chain` returns
+        // true only the first time.
         let is_first_pod = out.declare_chain(ENTRY);
         if is_first_pod {
             // `UNLESS_EXPIRED` ends the source NAT of new connections some time after the agent has stopped.
@@ -58,7 +59,7 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
 }
 
 /// Writes the chain that passes the connections of the Pod at `address` through the chains of its Services. If a
-/// Service's VIP belongs to a WireGuard tunnel, the connections that it selects are also routed into that tunnel.
+/// Service's VIP belongs to a WireGuard tunnel, that Service's connections are also routed into the tunnel.
 fn write_pod_chain(
     out: &mut Writer<'_>,
     nat: &Nat,
@@ -69,7 +70,7 @@ fn write_pod_chain(
     let chain = &chain_name("pod", address);
     out.add_rule(PODS, &[out.source(), equals(&octets(address)), Do(Verdict::Goto(chain))]);
     // A sender that has merely reused the Pod's IP address is not translated.
-    match_other_mac(out, chain, pod.mac, Verdict::Accept);
+    add_rule_for_other_mac(out, chain, pod.mac, Verdict::Accept);
 
     for rule in &pod.rules {
         let service_chain = declare_service_chain(out, nat, rule);
@@ -133,14 +134,14 @@ fn translate_keeping_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts
     let chain = &chain_name("vip", vip);
     let vip = &octets(vip);
     let v4 = out.v4;
+    let FixedPorts { listed: service_ports, kept: local_port_ranges, .. } = ports;
 
-    // The Service's own ports. `reply_path` says how replies reach the Pod that listens there.
-    for (port, reply_path) in &ports.listed {
+    // `reply_path` says how replies reach the Pod that listens on the port.
+    for (port, reply_path) in service_ports {
         translate_service_port(out, chain, vip, *port, *reply_path);
     }
 
-    // The port ranges whose replies arrive at this node.
-    for (first, last) in &ports.kept {
+    for (first, last) in local_port_ranges {
         let range = &[first.to_be_bytes(), last.to_be_bytes()];
         out.add_rule_from_parts(
             chain,
@@ -152,8 +153,8 @@ fn translate_keeping_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts
 /// Writes the source NAT for the UDP flows that a Service's only Pod sends from the Service's own `port`. They get
 /// `vip` as their source address, and keep the port.
 ///
-/// `reply_path` has the Pod's address, and says who translates the replies: conntrack (`Tracked`) or the eBPF load
-/// balancer (`Balanced`). Nothing is written if the Pod is on another node.
+/// `reply_path` is that port's entry in the plan. It has the Pod's address, and says who translates the replies:
+/// conntrack (`Tracked`) or the eBPF load balancer (`Balanced`). Nothing is written if the Pod is on another node.
 fn translate_service_port(
     out: &mut Writer<'_>,
     chain: &str,
@@ -164,6 +165,7 @@ fn translate_service_port(
     let (ListedPort::Balanced(pod) | ListedPort::Tracked(pod)) = reply_path else { return };
     let v4 = out.v4;
     let pod = &octets(pod);
+    // The range's first and last port are the same.
     let port_range = &[port.to_be_bytes(); 2];
     let match_pod = [out.source(), equals(pod)];
     let match_flow = &[&match_pod[..], &IS_UDP, &port_within(SOURCE_PORT, port_range)].concat();
@@ -174,9 +176,9 @@ fn translate_service_port(
         return;
     }
 
-    // The eBPF load balancer addresses replies to the Pod before conntrack sees them, so conntrack must know the flow
-    // by the Pod's address. A NAT to that same address keeps the network plugin from masquerading the flow. The VIP is
-    // written into the packets later, after conntrack.
+    // The eBPF load balancer rewrites replies to the Pod's address before conntrack sees them. So conntrack must know
+    // the flow by that address, and the steps are: (1) mark the connection; (2) "translate" it to the Pod's own
+    // address, which keeps the network plugin from masquerading it; (3) write the VIP into its packets after conntrack.
     let set_mark = [Put(Register::One, &NEEDS_SOURCE_REWRITE), SetConnectionMark(Register::One)];
     out.add_rule_from_parts(chain, &[match_flow, &set_mark, &source_nat(v4, pod, port_range)]);
     rewrite_source(out, match_flow, vip);
@@ -188,11 +190,11 @@ fn rewrite_source(out: &mut Writer<'_>, matches: &[Expression<'_>], address: &[u
     let v4 = out.v4;
     // The position of the source address in the IP header.
     let (offset, length) = if v4 { (12, 4) } else { (8, 16) };
+    // `Track` loads a field of the packet's conntrack entry.
     let load_connection_mark = Track(ConntrackKey::Mark, Register::One);
     let is_marked = [load_connection_mark, equals(&NEEDS_SOURCE_REWRITE)];
 
-    // Put the address into a register, and copy it into the header. The transport checksum covers addresses, so
-    // `is_address` has it updated too.
+    // Put the address into a register, and copy it into the header. `is_address` also updates the TCP or UDP checksum.
     let rewrite = [Put(Register::One, address), SetHeader { v4, offset, length, is_address: true }];
 
     out.declare_base_chain(STATELESS, Hook::AfterSourceNat);
@@ -257,11 +259,14 @@ fn translate_to_blocks(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
 fn hash_source(out: &Writer<'_>, address_length: u32, slots: u32) -> [Expression<'static>; 3] {
     const WORD_LENGTH: u32 = 4;
 
-    // The address is loaded into the first 32-bit registers, and the port into the next one.
+    // The hash needs one contiguous input. `Register::One` begins at the 32-bit word 0 and gets the address. The port
+    // goes into the word that follows.
     let port_register = Register::Word(address_length / WORD_LENGTH);
+    let load_address = out.source();
+    let load_port = Segment { offset: SOURCE_PORT, length: 2, to: port_register };
     [
-        out.source(),
-        Segment { offset: SOURCE_PORT, length: 2, to: port_register },
+        load_address,
+        load_port,
         Hash { from: Register::One, length: address_length + WORD_LENGTH, seed: 1, slots },
     ]
 }

@@ -25,19 +25,30 @@ struct Record {
     draining: Runs,
 }
 
-/// Node names can be longer than annotation keys.
+/// The annotation key for the port claim of a kube-vip `instance` on `node`. It consists of two 32-bit hashes, because
+/// node names can be longer than annotation keys.
 pub(super) fn key(node: &str, instance: &str) -> String {
-    format!("egress.kube-vip.io/{:08x}{:08x}", tag(node), tag(&format!("{instance}/{node}")))
+    let node_hash = tag(node);
+    let instance_hash = tag(&format!("{instance}/{node}"));
+    format!("egress.kube-vip.io/{node_hash:08x}{instance_hash:08x}")
 }
 
-/// The node's name and claim.
+/// Parses the JSON `text` of an annotation into a node's name and its claim on source ports. Returns `None` if it is
+/// invalid.
 pub(super) fn parse(text: &str) -> Option<(String, PortClaim)> {
     let Record { node, tunnels, active, draining } = serde_json::from_str(text).ok()?;
-    Some((node, PortClaim { tunnels, active: unpack(active), draining: unpack(draining) }))
+    Some((
+        node,
+        PortClaim {
+            tunnels,
+            active: ranges_to_blocks(active),
+            draining: ranges_to_blocks(draining),
+        },
+    ))
 }
 
 /// Expands each VIP's stored runs of port blocks, given as first and last, into a set of block numbers.
-fn unpack(all: Runs) -> BTreeMap<IpAddr, Blocks> {
+fn ranges_to_blocks(all: Runs) -> BTreeMap<IpAddr, Blocks> {
     // There are only so many blocks. The limit bounds the work for a record with overlapping runs.
     const MAX_BLOCKS: usize = 256;
 
@@ -49,8 +60,9 @@ fn unpack(all: Runs) -> BTreeMap<IpAddr, Blocks> {
     unpacked
 }
 
-fn pack(all: &BTreeMap<IpAddr, Blocks>) -> Runs {
-    all.iter().map(|(vip, blocks)| (*vip, consecutive_ranges(blocks))).collect()
+/// Compresses each VIP's set of port blocks into runs of consecutive blocks, given as first and last.
+fn blocks_to_ranges(blocks_by_vip: &BTreeMap<IpAddr, Blocks>) -> Runs {
+    blocks_by_vip.iter().map(|(vip, blocks)| (*vip, consecutive_ranges(blocks))).collect()
 }
 
 /// Serialises a node's claim on source ports as the JSON text of its annotation.
@@ -58,8 +70,8 @@ pub(super) fn format(node: &str, claim: &PortClaim) -> String {
     let record = Record {
         node: node.to_owned(),
         tunnels: claim.tunnels,
-        active: pack(&claim.active),
-        draining: pack(&claim.draining),
+        active: blocks_to_ranges(&claim.active),
+        draining: blocks_to_ranges(&claim.draining),
     };
     serde_json::to_string(&record).unwrap_or_default()
 }

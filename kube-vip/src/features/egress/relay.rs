@@ -11,7 +11,7 @@ use kube_vip_common::mark::DELIVERED_TTL;
 
 use super::table::{
     DESTINATION_PORT, ECHO_ID, ENTRY, ICMP_TYPE, IS_UDP, SOURCE_PORT, Writer, chain_name,
-    consecutive_ranges, equals, header, octets, port_within, ports_of_blocks, transport,
+    consecutive_ranges, equals, header, load_transport_bytes, octets, port_within, ports_of_blocks,
 };
 use crate::config::Protocol;
 use crate::linux::netfilter::Comparison::{AtLeast, AtMost, Different};
@@ -44,7 +44,7 @@ const ACK: u8 = 0x10;
 pub(super) const IS_SYN: [Expression<'_>; 5] = [
     Load(Meta::Transport, Register::One),
     equals(&[Protocol::Tcp as u8]),
-    transport(13, 1),
+    load_transport_bytes(13, 1),
     Mask(Register::One, &[SYN | ACK]),
     equals(&[SYN]),
 ];
@@ -59,11 +59,12 @@ pub(super) struct Icmp {
 const ICMP4: Icmp = Icmp { protocol: 1, echo_reply: 0, errors: &[3, 11, 12] };
 const ICMP6: Icmp = Icmp { protocol: 58, echo_reply: 129, errors: &[1, 2, 3, 4] };
 
-/// Writes the rules, for the writer's IP family, that pass the replies to each egress VIP on to the node whose Pod made
-/// the connection. Traffic that is meant for this node is accepted first.
+/// Writes the relay rules for the writer's IP family. A reply that arrives at an egress VIP is passed to the node whose
+/// Pod made the connection. Traffic that is meant for this node is accepted first.
 pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, policy: &Policy) {
     let v4 = out.v4;
     for (vip, relay) in relays.iter().filter(|(vip, _)| vip.is_ipv4() == v4) {
+        // `declare_chain` returns true only the first time. A table without VIPs thus gets no rules.
         let is_first_vip = out.declare_chain(ENTRY);
         if is_first_vip {
             accept_local_traffic(out);
@@ -176,22 +177,24 @@ fn sort_by_protocol(out: &mut Writer<'_>, chains: &VipChains, icmp: &Icmp) {
     );
 }
 
+/// The nftables expressions that match UDP to a "fixed" port: one below the node ports and ephemeral ports. Pods may
+/// keep such a source port untranslated.
 fn match_udp_to_fixed_port() -> Vec<Expression<'static>> {
     [&IS_UDP[..], &port_within(DESTINATION_PORT, &FIXED_PORTS)].concat()
 }
 
-/// Writes the rules that relay replies by their destination port.
+/// Writes the rules that send each reply to the node whose Pod uses its destination port.
 ///
 /// `fixed` describes the low UDP ports that Pods keep as their source ports instead of having them translated.
 pub(super) fn relay_by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fixed: &FixedPorts) {
-    // The ports that the VIP serves stay on this node, except for a UDP port from which a Pod on another node sends.
+    // Packets to the VIP's own Service ports stay on this node.
     let served_ports = &relay.open_ports;
     for port in served_ports {
         let number = port.to_be_bytes();
-        let load_port = transport(DESTINATION_PORT, number.len() as u32);
+        let load_port = load_transport_bytes(DESTINATION_PORT, number.len() as u32);
         let is_to_port = [load_port, equals(&number)];
 
-        // `listed` has the Service ports whose only Pod listens on the same number.
+        // The exception is a UDP port whose only Pod is on another `node`, and also sends from that port.
         if let Some(ListedPort::Relayed(node)) = fixed.listed.get(port) {
             relay_to_node(out, chain, &[IS_UDP, is_to_port].concat(), *node);
         }
@@ -222,7 +225,7 @@ const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
 const IPV6_FRAGMENT_HEADER: u8 = 44;
 
 const IPV4_QUOTE_LAYOUTS: &[QuoteLayout] = &[QuoteLayout {
-    condition: &[transport(QUOTE, 1), equals(&[IPV4_WITHOUT_OPTIONS])],
+    condition: &[load_transport_bytes(QUOTE, 1), equals(&[IPV4_WITHOUT_OPTIONS])],
     protocol_offset: QUOTE + 9,
     transport_offset: QUOTE + 20,
 }];
@@ -231,7 +234,7 @@ const IPV4_QUOTE_LAYOUTS: &[QuoteLayout] = &[QuoteLayout {
 const IPV6_QUOTE_LAYOUTS: &[QuoteLayout] = &[
     QuoteLayout { condition: &[], protocol_offset: QUOTE + 6, transport_offset: QUOTE + 40 },
     QuoteLayout {
-        condition: &[transport(QUOTE + 6, 1), equals(&[IPV6_FRAGMENT_HEADER])],
+        condition: &[load_transport_bytes(QUOTE + 6, 1), equals(&[IPV6_FRAGMENT_HEADER])],
         protocol_offset: QUOTE + 40,
         transport_offset: QUOTE + 48,
     },
@@ -256,11 +259,12 @@ pub(super) fn relay_by_quoted_port(
             let port_chain = &format!("{chain}-{port_offset}");
             let is_new_chain = out.declare_chain(port_chain);
             if is_new_chain {
-                relay_or_drop_by_port_at(out, port_chain, port_offset, relay, fixed);
+                relay_or_drop_by_port(out, port_chain, port_offset, relay, fixed);
             }
 
             let protocol = [protocol];
-            let quotes_protocol = [transport(layout.protocol_offset, 1), equals(&protocol)];
+            let quotes_protocol =
+                [load_transport_bytes(layout.protocol_offset, 1), equals(&protocol)];
             out.add_rule_from_parts(
                 chain,
                 &[layout.condition, &quotes_protocol, &[Do(Goto(port_chain))]],
@@ -269,23 +273,22 @@ pub(super) fn relay_by_quoted_port(
     }
 }
 
-/// Fills a chain that relays each packet to the node that uses its port, and drops it if none does. `offset` is the
-/// position of that port, counted from the start of the transport header.
-fn relay_or_drop_by_port_at(
+/// Fills a chain that relays each packet to the node that uses its port, and drops it if none does. `port_offset`
+/// counts from the start of the transport header.
+fn relay_or_drop_by_port(
     out: &mut Writer<'_>,
     chain: &str,
-    offset: u32,
+    port_offset: u32,
     relay: &Relay,
     fixed: &FixedPorts,
 ) {
-    relay_by_claimed_port(out, chain, offset, relay);
+    relay_by_claimed_port(out, chain, port_offset, relay);
 
-    // "Fixed" ports are the low ones that Pods may keep untranslated. Those that no node has claimed all belong to one
-    // node, `fixed.holder`.
-    let match_fixed_port = port_within(offset, &FIXED_PORTS);
+    // Pods may keep a low source port untranslated. If no node has claimed such a port, it belongs to `fixed.holder`.
+    let match_low_port = port_within(port_offset, &FIXED_PORTS);
     match fixed.holder {
-        Some(holder) => relay_to_node(out, chain, &match_fixed_port, holder),
-        None => drop_matching(out, chain, &match_fixed_port),
+        Some(holder) => relay_to_node(out, chain, &match_low_port, holder),
+        None => drop_matching(out, chain, &match_low_port),
     }
 
     let any_packet = &[];
@@ -313,8 +316,8 @@ fn drop_claimable_ports(out: &mut Writer<'_>, chain: &str, offset: u32) {
     }
 }
 
-/// Writes a rule that drops the matching packets. A netdev table gets none: it runs before conntrack, so the packet may
-/// still be for a local Pod.
+/// Writes a rule that drops the matching packets, except in a netdev table. That runs before conntrack, and so cannot
+/// tell whether a packet is for a local Pod.
 fn drop_matching(out: &mut Writer<'_>, chain: &str, matches: &[Expression<'_>]) {
     if !out.is_netdev_table() {
         out.add_rule_from_parts(chain, &[matches, &[Count, Do(Drop)]]);
@@ -357,12 +360,12 @@ fn copy_to_all_nodes(out: &mut Writer<'_>, chain: &str, vip: IpAddr, relay: &Rel
     if !relay.nodes.is_empty() {
         let copy_chain = &format!("{chain}-copies");
 
-        // `match_once_by_ttl` lowers the TTL to a value that it no longer matches, so that no copy is copied again.
-        let copy_once = [&match_once_by_ttl(out)[..], &[Do(Jump(copy_chain))]].concat();
+        // A packet is copied only while its TTL is high. The rule then lowers it, so that no copy is copied again.
+        let copy_once = [&match_and_lower_ttl(out)[..], &[Do(Jump(copy_chain))]].concat();
         out.add_rule(chain, &copy_once);
 
-        // A packet that this node's conntrack knows is accepted before it reaches `chain`, but must be copied too. So
-        // add the same rule to `PORTLESS_CHAIN`, which runs before that.
+        // A packet that this node's conntrack knows never reaches `chain`, but must be copied too. So add the same rule
+        // to `PORTLESS_CHAIN`, which runs before such packets are accepted.
         let address = octets(vip);
         let is_to_vip = [out.destination(), equals(&address)];
         out.add_rule_from_parts(PORTLESS_CHAIN, &[&is_to_vip, &copy_once]);
@@ -390,7 +393,7 @@ pub(super) fn match_portless(out: &Writer<'_>) -> Vec<Expression<'static>> {
 
 /// The expressions that let a packet be copied only once. They match while its TTL is above [`DELIVERED_TTL`], and then
 /// set it to that value, so that neither the packet nor a copy matches again on any node.
-pub(super) fn match_once_by_ttl(out: &Writer<'_>) -> [Expression<'static>; 4] {
+pub(super) fn match_and_lower_ttl(out: &Writer<'_>) -> [Expression<'static>; 4] {
     let offset = ttl_offset(out);
     [
         header(offset, 1),

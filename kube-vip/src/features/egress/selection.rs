@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::table::{DESTINATION_PORT, Writer, equals, octets, transport};
+use super::table::{DESTINATION_PORT, Writer, equals, load_transport_bytes, octets};
 use crate::config::EgressService;
 use crate::linux::netfilter::Expression::{Compare, Count, Do, Load, Mask, SourceMac, Track};
 use crate::linux::netfilter::{Comparison, ConntrackKey, Expression, Meta, Register, Verdict};
@@ -22,7 +22,7 @@ pub(super) fn skip_cluster(out: &mut Writer<'_>, chain: &str, networks: &[IpNet]
 
 /// Adds a rule to `chain` that applies `verdict` to Ethernet frames whose source is not the Pod's `mac`. Their sender
 /// has reused the Pod's IP address. Nothing is added if the MAC address is unknown.
-pub(super) fn match_other_mac(
+pub(super) fn add_rule_for_other_mac(
     out: &mut Writer<'_>,
     chain: &str,
     mac: Option<Mac>,
@@ -66,7 +66,7 @@ pub(super) fn add_selection_rules(
         let protocol = [*protocol as u8];
         let port = port.to_be_bytes();
         let has_protocol = [Load(Meta::Transport, Register::One), equals(&protocol)];
-        let is_to_port = [transport(DESTINATION_PORT, 2), equals(&port)];
+        let is_to_port = [load_transport_bytes(DESTINATION_PORT, 2), equals(&port)];
         out.add_rule_from_parts(
             port_chain,
             &[&has_protocol, &is_to_port, &[Do(Verdict::Goto(target))]],

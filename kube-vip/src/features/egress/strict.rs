@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use super::selection::{add_selection_rules, match_networks, match_other_mac, skip_cluster};
+use super::selection::{add_rule_for_other_mac, add_selection_rules, match_networks, skip_cluster};
 use super::table::{ENTRY, Writer, chain_name, equals, octets};
 use crate::linux::netfilter::Expression::{Count, Do, Load};
 use crate::linux::netfilter::Verdict::{Accept, Drop, Goto, Jump};
@@ -25,6 +25,7 @@ const DROPPED: &str = "dropped";
 pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
     let v4 = out.v4;
     let pods: Vec<_> = strict.pods.iter().filter(|(address, _)| address.is_ipv4() == v4).collect();
+    // These are the networks in which unknown addresses are held back.
     let pod_networks = &strict.held;
     let has_pod_networks = pod_networks.iter().any(|network| network.addr().is_ipv4() == v4);
     if pods.is_empty() && !has_pod_networks {
@@ -64,7 +65,7 @@ fn write_pod_chain(out: &mut Writer<'_>, address: IpAddr, pod: &StrictPod) {
 
     // A sender with another MAC address has only reused the Pod's IP address. The chain `UNKNOWN` drops its connections
     // if it is in a Pod network.
-    match_other_mac(out, pod_chain, pod.mac, Goto(UNKNOWN));
+    add_rule_for_other_mac(out, pod_chain, pod.mac, Goto(UNKNOWN));
 
     for (name, service) in &pod.services {
         let service_chain = &format!("service-{name}");

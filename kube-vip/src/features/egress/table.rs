@@ -81,12 +81,12 @@ impl Tables {
         Ok(true)
     }
 
-    /// Replaces the rules of the IPv4 and the IPv6 table, each atomically, with those that `rules` writes. A table that
-    /// gets no rules is deleted.
+    /// Replaces the rules of the IPv4 and the IPv6 table, each atomically. The callback `write_rules` supplies the new
+    /// ones. A table that gets no rules is deleted.
     pub(super) fn write(
         &mut self,
         filter: &Filter,
-        rules: impl Fn(&mut Writer<'_>),
+        write_rules: impl Fn(&mut Writer<'_>),
     ) -> Result<(), NetfilterError> {
         for (table, remembered_chains) in ip_tables(&self.name).into_iter().zip(&mut self.chains) {
             let exists = filter.has(table)?;
@@ -99,22 +99,23 @@ impl Tables {
             // Recreate the table only if its chains are unknown, because a packet can slip through while a base chain
             // is being replaced. Known chains are emptied and refilled instead.
             let mut writer = Writer::new(table);
-            if old_chains.is_empty() {
+            let are_chains_unknown = old_chains.is_empty();
+            if are_chains_unknown {
                 if exists {
                     writer.batch.delete_table(table);
                 }
                 add_empty_table(&mut writer.batch, table, self.hook);
             }
 
-            // Restart the timer after which the expiring rules stop matching.
+            // Some rules stop matching after `lifetime`, in case the agent is gone. Restart that timer.
             expiry::refresh(&mut writer.batch, table, self.lifetime);
             for chain in &old_chains {
                 writer.batch.flush_chain(table, chain);
             }
 
-            rules(&mut writer);
+            write_rules(&mut writer);
 
-            // Without rules, the batch is discarded, because the table should not exist.
+            // The callback may have written no rules. In that case the batch is discarded and the table deleted.
             let has_rules = !writer.chains.is_empty();
             if has_rules {
                 *remembered_chains = Some(writer.commit(filter, &old_chains)?);
@@ -167,7 +168,7 @@ pub(super) fn write_ingress(
 }
 
 /// Deletes the table that [`write_ingress`] has written, if it exists.
-pub(super) fn remove_ingress(filter: &Filter, name: &str) -> Result<(), NetfilterError> {
+pub(super) fn remove_netdev_table(filter: &Filter, name: &str) -> Result<(), NetfilterError> {
     let no_devices = BTreeSet::new();
     write_ingress(filter, name, &no_devices, |_| ())
 }
@@ -177,7 +178,8 @@ fn ip_tables(name: &str) -> [Table<'_>; 2] {
 }
 
 impl<'a> Writer<'a> {
-    /// Starts an empty batch for `table`. A netdev table serves both IP families, and its writer starts with IPv4.
+    /// Starts an empty batch for `table`. A netdev table serves both IP families: its writer starts with IPv4, and the
+    /// caller switches `v4` later. The caller also sets `has_dup` if the kernel has the nftables `dup` statement.
     fn new(table: Table<'a>) -> Self {
         let v4 = table.family != Family::Ipv6;
         Self { batch: Batch::new(), table, chains: BTreeSet::new(), v4, has_dup: false }
@@ -238,12 +240,14 @@ impl<'a> Writer<'a> {
 
     /// The expression that loads the IP header's source address.
     pub(super) fn source(&self) -> Expression<'static> {
-        if self.v4 { header(12, 4) } else { header(8, 16) }
+        let (offset, length) = if self.v4 { (12, 4) } else { (8, 16) };
+        header(offset, length)
     }
 
     /// The expression that loads the IP header's destination address.
     pub(super) fn destination(&self) -> Expression<'static> {
-        if self.v4 { header(16, 4) } else { header(24, 16) }
+        let (offset, length) = if self.v4 { (16, 4) } else { (24, 16) };
+        header(offset, length)
     }
 }
 
@@ -253,7 +257,7 @@ pub(super) fn header(offset: u32, length: u32) -> Expression<'static> {
 }
 
 /// The expression that loads `length` bytes at `offset` in the transport header into the first register.
-pub(super) const fn transport(offset: u32, length: u32) -> Expression<'static> {
+pub(super) const fn load_transport_bytes(offset: u32, length: u32) -> Expression<'static> {
     Expression::Segment { offset, length, to: Register::One }
 }
 
@@ -262,7 +266,7 @@ pub(super) const fn equals(value: &[u8]) -> Expression<'_> {
 }
 
 /// Loads the type of an ICMP or ICMPv6 message.
-pub(super) const ICMP_TYPE: Expression<'_> = transport(0, 1);
+pub(super) const ICMP_TYPE: Expression<'_> = load_transport_bytes(0, 1);
 
 pub(super) const IS_UDP: [Expression<'_>; 2] =
     [Expression::Load(Meta::Transport, Register::One), equals(&[17])];
@@ -271,7 +275,7 @@ pub(super) const IS_UDP: [Expression<'_>; 2] =
 /// network byte order.
 pub(super) fn port_within(offset: u32, [first, last]: &[[u8; 2]; 2]) -> [Expression<'_>; 3] {
     [
-        transport(offset, 2),
+        load_transport_bytes(offset, 2),
         Expression::Compare(Register::One, Comparison::AtLeast, first),
         Expression::Compare(Register::One, Comparison::AtMost, last),
     ]

@@ -38,7 +38,7 @@ pub(super) struct FollowPods {
 
 impl Driver for FollowPods {
     /// Tells the background task which Services are stranded: those with `externalTrafficPolicy: Local` whose address
-    /// this host owns, but whose Pods it cannot reach.
+    /// this host owns, but whose Pods it cannot reach. This hook runs when a reconciliation switches to a new plan.
     fn switch(&mut self, transition: &Transition<'_>, _: &mut Outcome) {
         let mut stranded = Stranded::new();
         for name in stranded_services(transition.view, &transition.to.dataplane) {
@@ -68,7 +68,7 @@ impl Feature for FollowPods {
         let requester = LeaseRequester {
             server: cluster.server.clone(),
             scope: settings.namespace.clone(),
-            events: cluster.events(),
+            events: cluster.start_event_sender(),
             refused: BTreeSet::new(),
         };
         let stranded = watch::Sender::default();
@@ -86,8 +86,10 @@ struct LeaseRequester {
 }
 
 impl LeaseRequester {
-    /// Keeps asking for each stranded Service, whose Pods its owner cannot reach, to get its own Lease. The requests
-    /// are repeated with a growing delay, which starts again whenever the set of Services changes.
+    /// Keeps requesting a separate Lease for each stranded Service. A Service is stranded if the node that owns its VIP
+    /// cannot reach its Pods.
+    ///
+    /// The requests are repeated with a growing delay, which starts again whenever the set of Services changes.
     async fn run(mut self, mut updates: watch::Receiver<Stranded>) {
         let mut delay = MIN_RETRY;
         loop {
@@ -150,6 +152,7 @@ impl LeaseRequester {
     /// Without such a Lease, the address stays on a node that has none of the Service's Pods. The event's reason is
     /// therefore `NoLocalEndpoints`.
     fn report_refusal(&self, name: &Name, uid: &Arc<str>, error: &FollowError) {
+        // The note reads "with policy Local, only an owner with a Pod can serve it here, but …".
         let note = format!("{ONLY_AN_OWNER_WITH_A_POD_CAN_SERVE}, but {error}");
         warn!(service = %name, "{note}");
 

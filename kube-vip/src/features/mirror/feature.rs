@@ -14,13 +14,14 @@ use crate::sources::links::Links;
 use crate::status::Status;
 
 impl Driver for MirrorFilters {
-    /// Installs or removes the TC filters that mirror an interface. This happens in the last phase of a reconciliation
-    /// (`retire`), when it is known which interfaces have the eBPF programs.
+    /// Installs or removes the TC filters that mirror an interface. This is the hook for the last phase of a
+    /// reconciliation, when it is known which interfaces have the eBPF programs.
     fn retire(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) -> Step<'_> {
         let desired = &transition.to.dataplane;
         // The eBPF programs do the mirroring themselves on an interface where they run at TC.
         let mirror =
             desired.mirror.filter(|mirror| !outcome.tc_interfaces.contains(&mirror.source));
+        // An earlier agent may have left mirror filters on the uplinks, which `apply` removes.
         let uplinks = desired.uplinks.values().map(|uplink| uplink.index).collect();
         Box::pin(self.apply(mirror, uplinks, transition.is_audit))
     }

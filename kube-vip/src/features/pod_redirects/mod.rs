@@ -90,9 +90,9 @@ impl PodRedirects {
         Table { family: Family::Ipv6, name: &self.table_name }
     }
 
-    /// False on a kernel without nftables.
+    /// Asks the kernel whether this feature's nftables table exists. False on a kernel without nftables.
     fn has_table(&self) -> bool {
-        Filter::open().is_ok_and(|filter| filter.has(self.table()).unwrap_or(false))
+        Filter::open().is_ok_and(|netfilter| netfilter.has(self.table()).unwrap_or(false))
     }
 
     /// Replaces the nftables table with one that drops the ICMPv6 redirects which this host sends on each Pod bridge.

@@ -41,8 +41,9 @@ impl Driver for Sublinks {
             // The kernel deletes a link's routes with its last IPv4 address, and this host may just have given up a
             // VIP.
             self.restore_routes().await;
-            // This is no recursion: the inherent method of the same name deletes the links.
-            outcome.fail(Self::retire(self, &transition.to.network).await.err());
+            // The inherent method `Sublinks::retire` deletes the links. Its error, if any, is recorded.
+            let deletion = Self::retire(self, &transition.to.network).await;
+            outcome.fail(deletion.err());
         })
     }
 

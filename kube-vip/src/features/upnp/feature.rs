@@ -20,14 +20,15 @@ use crate::view::View;
 const STORE: &str = "kube-vip-forwards";
 
 impl Driver for Upnp {
-    /// Starts and stops the tasks that maintain each VIP's port mappings. This happens in the last phase of a
-    /// reconciliation (`retire`), when the VIPs are assigned.
+    /// Starts and stops the tasks that maintain each VIP's port mappings, and updates the list of former VIPs whose
+    /// ports must be closed. This is the hook for the last phase of a reconciliation, when the VIPs are assigned.
     fn retire(&mut self, transition: &Transition<'_>, _: &mut Outcome) -> Step<'_> {
-        self.apply(&transition.to.network);
+        let new_plan = transition.to;
+        self.apply(&new_plan.network);
 
         // Orphans are addresses that may still have open ports on a gateway, but that no Service uses any more.
-        let shared = &self.ports.shared;
-        shared.orphans.send_replace(orphans::find(transition.view, &shared.records.all()));
+        let task_state = &self.ports.shared;
+        task_state.orphans.send_replace(orphans::find(transition.view, &task_state.records.all()));
         done()
     }
 }
@@ -42,32 +43,36 @@ impl Feature for Upnp {
             return Ok(None);
         }
 
-        let mut upnp = Self::new(cluster.events());
-        let shared = Arc::clone(&upnp.ports.shared);
+        let mut upnp = Self::new(cluster.start_event_sender());
+        let task_state = Arc::clone(&upnp.ports.shared);
 
         // Make the forwarded ports part of the configuration that the planner sees.
-        cluster.publisher.publish(shared.forwards.subscribe());
+        cluster.publisher.publish(task_state.forwards.subscribe());
 
-        // Installations with another class or namespace may share the store. The scope separates their records.
+        // The nodes share their records of open ports in a Kubernetes object, the store. Installations with another
+        // class or namespace may use it too, so the scope separates their records.
         let namespace = settings.namespace.as_deref().unwrap_or_default();
         let scope = format!("{} {namespace}", settings.class.name);
         let store = cluster.store(STORE, &settings.lease)?;
-        upnp.tasks.spawn(shared.records.clone().share(store, scope));
-        upnp.tasks.spawn(orphans::run(shared));
+        upnp.tasks.spawn(task_state.records.clone().share(store, scope));
+        // This task closes the ports of former VIPs.
+        upnp.tasks.spawn(orphans::run(task_state));
 
-        // Reconcile whenever a gateway's external address changes.
+        // Trigger a reconciliation whenever a gateway's external address changes.
         startup.watch(upnp.external_addresses());
 
-        // A mapping can be deleted only from its VIP, so UPnP must see each configuration before the VIP is removed.
+        // A request to delete a mapping must have the VIP as its source address. So UPnP must see each configuration
+        // before the VIP is removed.
         intercept_config_changes(upnp.ports(), startup);
         Ok(Some(upnp))
     }
 
     /// Adds the gateway's external address for each Service to `view`.
-    fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
-        view.external_addresses.clone_from(&self.ports.shared.external.borrow());
-        // A Service's status must get the address and the forwarded ports together. The ports reach the view later, as
-        // part of its configuration, so an address is left out until they are there.
+    fn observe(&self, view: &mut View, _holds_lease: &dyn Fn(Option<&LeaseName>) -> bool) {
+        let external_addresses = &self.ports.shared.external;
+        view.external_addresses.clone_from(&external_addresses.borrow());
+        // A Service's status must get the address together with the ports that the gateway forwards. Those reach the
+        // view later, as part of its configuration, so an address is left out until they are there.
         view.external_addresses
             .retain(|name, _| PortForwards::of(&view.config).ports.contains_key(name));
     }

@@ -101,6 +101,7 @@ impl Upnp {
         let shared = Shared {
             // The ports that the configuration asks to forward.
             requests: watch::Sender::default(),
+            // The state of the mappings of each VIP that this host maintains.
             reports: watch::Sender::default(),
             // Each Service's address on the gateway's outside.
             external: watch::Sender::default(),
@@ -120,7 +121,7 @@ impl Upnp {
         }
     }
 
-    /// The handle through which configurations are applied.
+    /// Returns the handle through which new configurations tell this driver which ports to forward.
     pub fn ports(&self) -> Ports {
         self.ports.clone()
     }
@@ -169,9 +170,10 @@ impl Upnp {
 
 impl Ports {
     /// Passes the ports that `config` asks to forward to the tasks that maintain the mappings. Then waits briefly until
-    /// they have deleted the other mappings.
+    /// they have deleted the mappings that are no longer requested.
     ///
-    /// Call this before applying `config`, which may remove VIPs. A mapping can be deleted only from its VIP.
+    /// Call this before applying `config`, which may remove VIPs. A request to delete a mapping must have the VIP as
+    /// its source address.
     pub async fn configure(&self, config: &Config) {
         let requests = requested_ports(config);
         let has_changed = send_if_changed(&self.shared.requests, requests.clone());

@@ -60,23 +60,25 @@ fn interface_towards(view: &View, address: IpAddr) -> Option<Interface> {
 struct Schedule {
     check_at: Instant,
     /// When the address was last made a VIP again.
-    retained_at: Option<Instant>,
+    made_vip_at: Option<Instant>,
 }
 
 impl Schedule {
-    /// Schedules the next check of an orphaned address. If its ports can be closed only from that address
-    /// (`needs_address`), this also starts a period in which the address is a VIP again.
+    /// Schedules the next check of a former VIP that may have open ports. If they can be closed only from that address
+    /// (`needs_address`), this also makes it a VIP again for a short time.
     ///
-    /// The address may have been given to another host, so such periods start at least [`RETENTION_INTERVAL`] apart.
+    /// Another host may use the address by now, and would have a conflict. So that happens at most once per
+    /// [`RETENTION_INTERVAL`].
     fn note_check(&mut self, needs_address: bool) {
         self.check_at = Instant::now() + CHECK_INTERVAL;
-        if needs_address && self.retained_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
-            self.retained_at = Some(Instant::now());
+        if needs_address && self.made_vip_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
+            self.made_vip_at = Some(Instant::now());
         }
     }
 
-    fn is_retained(&self) -> bool {
-        self.retained_at.is_some_and(|at| at.elapsed() < RETENTION)
+    /// Whether the former VIP is a VIP again at the moment, so that its ports can be closed from that address.
+    fn is_temporary_vip(&self) -> bool {
+        self.made_vip_at.is_some_and(|at| at.elapsed() < RETENTION)
     }
 }
 
@@ -114,6 +116,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 /// for the VIPs whose mappings this host maintains.
 fn forget_obsolete_failures(shared: &Shared, orphans: &Orphans) {
     shared.records.retain_failures(|record| {
+        // `reports` has an entry for each VIP whose mappings this host maintains.
         orphans.contains_key(&record.address)
             || shared.reports.borrow().contains_key(&record.address)
     });
@@ -124,7 +127,7 @@ fn sync_schedules(schedules: &mut BTreeMap<IpAddr, Schedule>, orphans: &Orphans)
     schedules.retain(|address, _| orphans.contains_key(address));
     for address in orphans.keys() {
         let check_at = Instant::now() + CHECK_INTERVAL;
-        schedules.entry(*address).or_insert(Schedule { check_at, retained_at: None });
+        schedules.entry(*address).or_insert(Schedule { check_at, made_vip_at: None });
     }
 }
 
@@ -135,7 +138,7 @@ fn publish(shared: &Shared, schedules: &BTreeMap<IpAddr, Schedule>) {
     let mut retained = BTreeMap::new();
     for Record { address, interface, .. } in shared.records.all() {
         recorded.insert(address);
-        if schedules.get(&address).is_some_and(Schedule::is_retained) {
+        if schedules.get(&address).is_some_and(Schedule::is_temporary_vip) {
             retained.insert(address, interface);
         }
     }
@@ -156,11 +159,12 @@ async fn check_if_address_is_needed(
     address: IpAddr,
     interface: Option<Interface>,
 ) -> bool {
-    /// Why a port is still open although its gateway answers: "it" is the deletion.
+    /// The error for an open port although its gateway answers: deleting the mapping needs the former VIP.
     const NEEDS_ADDRESS: &str =
         "it needs that address; if another host has it, delete the mapping on the router";
 
-    // This node has no interface in the address's subnet, so it cannot ask, and the ports may still be open.
+    // Without an interface in the address's subnet, this node cannot find out whether the gateway answers. Assume that
+    // it does, and that the ports are open.
     let Some(interface) = interface else { return true };
 
     let records = shared.records.for_address(address);

@@ -59,7 +59,9 @@ struct State {
 }
 
 impl Record {
+    /// The record's port number and protocol.
     pub(super) fn port(&self) -> Port {
+        // `Port` needs a `&'static str`. Records are written only for these three protocols.
         let protocol = match self.protocol.as_str() {
             "TCP" => "TCP",
             "UDP" => "UDP",
@@ -70,9 +72,10 @@ impl Record {
 
     /// The record's key in the store: hashes of its address and gateway, followed by the port and protocol.
     fn key(&self) -> String {
-        let address = tag(&self.address.to_string());
-        let gateway = tag(&self.gateway.to_string());
-        format!("{address:08x}{gateway:08x}-{}-{}", self.port, self.port().protocol)
+        let address_hash = tag(&self.address.to_string());
+        let gateway_hash = tag(&self.gateway.to_string());
+        let Port { number, protocol } = self.port();
+        format!("{address_hash:08x}{gateway_hash:08x}-{number}-{protocol}")
     }
 
     fn namespace(&self) -> Option<&str> {

@@ -19,8 +19,8 @@ pub(super) struct VipRoutes {
 }
 
 impl Driver for VipRoutes {
-    /// Adds and removes kernel routes to match the VIPs that this host has. This happens in the last phase of a
-    /// reconciliation (`retire`), because a route may need its VIP to be assigned.
+    /// Adds and removes kernel routes to match the VIPs that this host has. This is the hook for the last phase of a
+    /// reconciliation, because a route may need its VIP to be assigned.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,

@@ -39,11 +39,11 @@ impl Driver for Tunnels {
         Box::pin(Self::build(self, &transition.to.wireguard, transition.is_audit))
     }
 
-    /// Connects the planned tunnels, and deletes the devices of former ones. This happens in the last phase of a
-    /// reconciliation, which is called `retire`, because the addresses and the load balancer must be in place.
+    /// Connects the planned tunnels, and deletes the devices of former ones. A tunnel needs its address and the load
+    /// balancer in place, so this uses the hook for the last phase of a reconciliation.
     ///
-    /// It first writes the fence, the nftables rules that let a tunnel send only while this host owns its VIP. An
-    /// audit, the periodic comparison with the kernel, also repairs running tunnels.
+    /// It first writes the fence: nftables rules that let a tunnel send only while this host owns its VIP. With
+    /// `is_audit`, the periodic comparison with the kernel, it also repairs running tunnels.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -61,9 +61,10 @@ impl Driver for Tunnels {
             self.connect(&desired.wireguard, is_audit, |vip| fence.is_tunnel_open(vip)).await;
             outcome.fail_with(self.errors().map(|(_, error)| error.clone()));
 
-            // This is no recursion: the inherent method of the same name deletes the devices.
+            // The inherent method `Tunnels::retire` deletes the devices.
             let stale = desired.wireguard.stale.iter().take(MAX_REMOVALS);
-            outcome.fail(Self::retire(self, stale).await.err());
+            let deletion = Self::retire(self, stale).await;
+            outcome.fail(deletion.err());
         })
     }
 
@@ -77,14 +78,14 @@ impl Driver for Tunnels {
         let remove_tunnels_and_fence = async {
             let links = links::snapshot().await?;
             self.clear(&links).await?;
-            // The tunnels are gone. Despite its name, this removes only their fence.
-            anyhow::Ok(fence.close_tunnels()?)
+            let fence_removal = fence.close_tunnels();
+            anyhow::Ok(fence_removal?)
         };
         Box::pin(async {
             let result = remove_tunnels_and_fence.await;
 
-            // `fail` takes an optional error, and records nothing for `None`.
-            outcome.fail(result.context("failed to remove WireGuard tunnels").err());
+            let error_if_any = result.context("failed to remove WireGuard tunnels").err();
+            outcome.fail(error_if_any);
         })
     }
 }
@@ -94,6 +95,8 @@ impl Feature for Tunnels {
         Ok(Some(Self::new(&startup.config.instance)))
     }
 
+    /// The VIPs that this host should leave to others: those without a configured tunnel, and those whose tunnel it has
+    /// kept failing to set up (`abandoned`).
     fn unservable(&self, config: &Config) -> Vec<IpAddr> {
         config.vips_without_tunnel().chain(self.abandoned()).copied().collect()
     }

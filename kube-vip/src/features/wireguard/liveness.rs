@@ -68,9 +68,12 @@ impl Liveness {
         self.handshake_at.map(|at| now - at)
     }
 
+    /// Whether the tunnel is down: a handshake has timed out, or the last successful one is too old.
     pub(super) fn is_down(&self, now: Instant) -> bool {
+        // A session ends after its lifetime. Allow one more keepalive `interval`, in which a new handshake is forced.
+        let max_handshake_age = SESSION_LIFETIME + self.interval;
         self.unanswered_since.is_some_and(|since| now - since >= HANDSHAKE_TIMEOUT)
-            || self.handshake_age(now) > Some(SESSION_LIFETIME + self.interval)
+            || self.handshake_age(now).is_some_and(|age| age > max_handshake_age)
     }
 }
 

@@ -87,7 +87,8 @@ impl Tunnels {
         }
     }
 
-    /// Disconnects outdated devices, creates missing ones and writes the nftables rules.
+    /// Prepares the WireGuard devices for `plan`: disconnects outdated ones, creates missing ones, and writes the
+    /// nftables rules. With `is_audit`, the periodic comparison with the kernel, also restores deleted rules.
     pub async fn build(&mut self, plan: &WireGuardPlan, is_audit: bool) {
         self.forget_old_failures(plan);
         self.disconnect_outdated(plan).await;
@@ -106,12 +107,11 @@ impl Tunnels {
         self.rules.apply(&tunnels, is_audit);
     }
 
-    /// Forgets the failures to set up a tunnel that no longer matter.
+    /// Forgets each tunnel setup failure once it no longer matters.
     fn forget_old_failures(&mut self, plan: &WireGuardPlan) {
         self.failures.retain(|vip, failure| {
             if failure.is_abandoned {
-                // This host has given the VIP up. The failure must outlast its ownership, to keep it from taking the
-                // VIP back before the backoff ends.
+                // This host has given the VIP up. Remember that until the backoff ends, or the host would take it back.
                 let is_still_configured = plan.ports.contains_key(vip);
                 is_still_configured && failure.since.elapsed() < BACKOFF
             } else {
@@ -145,8 +145,8 @@ impl Tunnels {
 
     /// Connects each planned tunnel whose device exists and has its address, and records the failures.
     ///
-    /// `is_open` tells whether the fence, the nftables rules that enforce ownership, lets a VIP's tunnel send. An audit
-    /// also repairs the tunnels that are already running.
+    /// `is_open` tells whether nftables lets a VIP's tunnel send, which is so only while this host owns the VIP. With
+    /// `is_audit`, the periodic comparison with the kernel, running tunnels are repaired too.
     pub async fn connect(
         &mut self,
         plan: &WireGuardPlan,
@@ -165,11 +165,12 @@ impl Tunnels {
         }
     }
 
-    /// Connects a WireGuard tunnel, unless it is running. For a running one, an audit (the periodic comparison with the
-    /// kernel) restores the routes, and connects it again if the device has lost its peer.
+    /// Connects a WireGuard tunnel that is not running yet.
     ///
-    /// `is_fence_open` says whether nftables lets the tunnel send, which it does once it knows that this host owns the
-    /// VIP.
+    /// A running tunnel is touched only with `is_audit`, the periodic comparison with the kernel. Its routes are then
+    /// restored, and a device that has lost its peer is connected again.
+    ///
+    /// `is_fence_open` says whether nftables lets the tunnel send, which is so only while this host owns the VIP.
     async fn connect_one(
         &mut self,
         tunnel: &OwnedTunnel,
@@ -177,6 +178,7 @@ impl Tunnels {
         is_audit: bool,
         is_fence_open: bool,
     ) -> anyhow::Result<()> {
+        // The nftables rules restrict what may enter through a tunnel, so do not connect without them.
         self.rules.ensure_last_write_succeeded()?;
         let options = options_of(&self.options, &tunnel.config);
 
@@ -274,19 +276,18 @@ impl Tunnels {
                 stale.insert(name.clone(), TunnelDevice::of(link));
             }
         }
-        let plan = WireGuardPlan { stale, ..WireGuardPlan::default() };
+        let empty_plan = WireGuardPlan { stale, ..WireGuardPlan::default() };
 
-        // `build` applies a plan. For one without tunnels, it disconnects the devices and deletes the nftables tables.
-        // `is_audit` makes no difference then.
+        // Applying a plan without tunnels disconnects the devices and deletes the nftables tables, in an audit or not.
         let is_audit = true;
-        self.build(&plan, is_audit).await;
+        self.build(&empty_plan, is_audit).await;
 
         // This deletes the devices and their routing rules.
-        self.retire(&plan.stale).await?;
+        self.retire(&empty_plan.stale).await?;
 
-        // `build` returns no error, so check here whether it has deleted the tables.
+        // A failure to delete the tables was only recorded. Return it.
         self.rules.ensure_last_write_succeeded()?;
-        Ok(!plan.stale.is_empty())
+        Ok(!empty_plan.stale.is_empty())
     }
 
     /// Reads handshakes and counters from the devices, and probes silent hubs.

@@ -94,6 +94,7 @@ impl Rules {
         let are_tunnels_unchanged =
             matches!(&self.written, Some(Ok(written)) if written == tunnels);
         if !are_tunnels_unchanged || (is_audit && !tunnels.is_empty()) {
+            // For unchanged tunnels, `write` only restores the missing tables.
             let result = self.write(tunnels, are_tunnels_unchanged);
             self.written = Some(result.map(|()| tunnels.clone()));
         }
@@ -207,6 +208,7 @@ fn add_tunnel_rules(
     options: &TunnelOptions,
     index: u32,
 ) {
+    // These are sets of address, port and protocol: the VIP's ports with their backends, and the Pods on this node.
     let balanced_ports = add_port_set(batch, table, "backends", tunnel, &tunnel.backends);
     let local_pods = add_port_set(batch, table, "local", tunnel, &tunnel.local);
 
@@ -221,10 +223,10 @@ fn add_tunnel_rules(
     add_rule(batch, table, "early", &[from_tunnel, set_mark]);
 
     add_admission_rules(batch, table, from_tunnel, vip, &balanced_ports, options);
-    add_reply_rules(batch, table, from_tunnel, vip, options);
+    add_rules_after_dnat(batch, table, from_tunnel, vip, options);
 
-    // Connections to local Pods keep their source. The others are masqueraded, so that their replies return to this
-    // node.
+    // The chain `leaving` runs in postrouting. Connections to local Pods keep their source. The others are masqueraded,
+    // so that their replies return to this node.
     let load_destination = &destination(vip.is_ipv4());
     add_rule(
         batch,
@@ -238,9 +240,8 @@ fn add_tunnel_rules(
 /// Adds the rules that drop the packets from a WireGuard tunnel, except those for the load balancer's ports (the set
 /// `balanced_ports`), known connections, ICMP and, if enabled, the host's own ports.
 ///
-/// A packet for one of the load balancer's ports is labelled by setting its priority to [`BALANCED`]. A later chain
-/// drops the new NAT connections that lack the label. Packets that the eBPF programs have already addressed to a
-/// backend arrive with it.
+/// A packet for the load balancer is labelled by setting its priority to [`BALANCED`]. A later chain drops the new NAT
+/// connections that lack the label. The eBPF programs label the packets that they have addressed to a backend.
 fn add_admission_rules(
     batch: &mut Batch,
     table: Table<'_>,
@@ -253,11 +254,11 @@ fn add_admission_rules(
     // The protocol number of ICMP or ICMPv6.
     let icmp = [if vip.is_ipv4() { 1 } else { 58 }];
 
-    // These expressions load the destination address, the protocol and the destination port.
-    let load_destination = destination(vip.is_ipv4());
-    let [load_destination_address, ..] = load_destination;
+    let load_address_protocol_and_port = destination(vip.is_ipv4());
+    let [load_destination_address, ..] = load_address_protocol_and_port;
     let to_vip = &[load_destination_address, equals(&address)];
-    let to_balanced_port = &[&load_destination[..], &[In(REGISTER, balanced_ports)]].concat();
+    let to_balanced_port =
+        &[&load_address_protocol_and_port[..], &[In(REGISTER, balanced_ports)]].concat();
     let has_label = &[Load(Meta::Priority, REGISTER), equals(&BALANCED)];
     let is_icmp = &[Load(Meta::Transport, REGISTER), equals(&icmp)];
     let set_label = &set_priority(&BALANCED);
@@ -268,6 +269,7 @@ fn add_admission_rules(
     // The first rule labels packets to the VIP. The second accepts those, and also those that arrive labelled.
     add(&[from_tunnel, to_vip, to_balanced_port, set_label]);
     add(&[from_tunnel, has_label, to_balanced_port, &[ACCEPT]]);
+    // A labelled packet of a known connection is accepted even if its destination is not in the set.
     add(&[from_tunnel, has_label, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
 
     // The remaining packets are not for the load balancer, so the later chain must see no label. A rule runs from left
@@ -282,13 +284,14 @@ fn add_admission_rules(
     add(&[from_tunnel, &[DROP]]);
 }
 
-/// Adds the rules that run after destination NAT. They mark each connection from a WireGuard tunnel, so that its
-/// replies are routed into the tunnel, and clamp its MSS in both directions. They also drop the new connections that
-/// were translated although they are not for the load balancer.
+/// Adds the rules for a WireGuard tunnel that run after destination NAT, in the chain `late`, and those for local
+/// replies.
 ///
-/// The chain `late` runs last in prerouting. Before it, the packets for the load balancer have been labelled by setting
-/// their priority.
-fn add_reply_rules(
+/// The rules store the tunnel's routing mark in each connection from it. Replies get that as their packet mark, which
+/// routes them into the tunnel. The MSS is clamped in both directions.
+///
+/// An earlier chain has labelled the packets for the load balancer by setting their priority.
+fn add_rules_after_dnat(
     batch: &mut Batch,
     table: Table<'_>,
     from_tunnel: &[Expression<'_>],
@@ -301,6 +304,7 @@ fn add_reply_rules(
     let mss = (options.mtu - headers_length).to_be_bytes();
 
     let lacks_label = &[Load(Meta::Priority, REGISTER), equals(&NO_LABEL)];
+    // `Track` loads a field of the packet's conntrack entry.
     let load_connection_mark = Track(ConntrackKey::Mark, REGISTER);
     let has_connection_mark = &[load_connection_mark, equals(&mark)];
 
@@ -312,7 +316,8 @@ fn add_reply_rules(
 
     let mut add = |chain, parts: &[&[Expression<'_>]]| add_rule(batch, table, chain, parts);
 
-    // Drop the new connections that were translated, but are not for the load balancer.
+    // Only the load balancer's ports are open to a tunnel. Drop the new connections that some other DNAT rule
+    // translated.
     add("late", &[from_tunnel, lacks_label, &IS_NEW, &IS_TRANSLATED, &[DROP]]);
     add("late", &[from_tunnel, &IS_SYN, clamp_mss]);
 

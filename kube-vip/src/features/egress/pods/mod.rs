@@ -33,12 +33,13 @@ const RETRY: Duration = Duration::from_secs(3);
 
 type Watch<T> = Option<watch::Receiver<Option<T>>>;
 
-/// Spawns a task that publishes this node's Pods that Services with egress select. It uses the API server only while a
-/// Service has egress.
+/// Spawns a task that publishes the local Pods of the Services with egress. It uses the API server only while there is
+/// such a Service.
 pub fn follow(
     api: NodePods,
     egress_updates: watch::Receiver<Arc<Egress>>,
 ) -> watch::Receiver<Arc<EgressPods>> {
+    // This channel stays false: `kube-vip.io/egress-strict` is never in effect.
     let (_, is_strict) = watch::channel(false);
     follow_with_strict_mode(api, egress_updates, is_strict)
 }
@@ -85,8 +86,8 @@ impl ListSchedule {
         Self { last_at: now, next_at: now }
     }
 
-    /// Whether the next list follows at the longest interval. An earlier one has a reason: a changed EndpointSlice, a
-    /// failure or a strict Service.
+    /// Whether the next request to list the Pods is only the periodic one, at the longest interval. An earlier request
+    /// has a reason: a changed EndpointSlice, a failure, or a Service with `kube-vip.io/egress-strict`.
     fn is_routine(&self) -> bool {
         self.next_at >= self.last_at + MAX_LIST_INTERVAL
     }
@@ -128,19 +129,19 @@ impl Follower {
             }
             self.watch_slices(api, &egress);
 
-            // While a Service is strict, the connections of unknown Pods are dropped, so every Pod must be reported
-            // soon.
+            // While a Service has `kube-vip.io/egress-strict`, the connections of unknown Pods are dropped. So every
+            // Pod must be reported soon.
             let has_strict_service = *is_strict.borrow_and_update();
             let interval =
                 if has_strict_service { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
             self.list_if_due(api, &mut schedule, interval).await;
             send_if_changed(sender, self.select(&egress, has_strict_service, &mut macs));
 
-            // Decide whether to wake up for the next list. A routine list, one at the longest interval, only serves to
-            // notice Pods that have ended. It is not needed while no Pods are published.
+            // Decide whether to wake up to list the Pods. The periodic list only serves to notice Pods that have ended,
+            // so it is skipped while none are published.
             let may_have_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
-            let wakes_for_next_list =
-                self.pod_watch.is_none() && (may_have_pods || !schedule.is_routine());
+            let must_poll = self.pod_watch.is_none();
+            let wakes_for_next_list = must_poll && (may_have_pods || !schedule.is_routine());
 
             tokio::select! {
                 Ok(()) = egress_updates.changed() => {}
@@ -156,9 +157,10 @@ impl Follower {
         }
     }
 
-    /// Lists this node's Pods if they are not watched and a list is due, at the latest `interval` after the last one.
-    /// It then keeps any error, and schedules the next list: after `interval`, or after [`RETRY`] if this one has
-    /// failed.
+    /// Lists this node's Pods if they are not watched and a list is due. Two lists are at most `interval` apart.
+    ///
+    /// Stores the outcome in `self.error`, and schedules the next list: after `interval`, or after [`RETRY`] on
+    /// failure.
     async fn list_if_due(
         &mut self,
         api: &mut NodePods,
@@ -215,8 +217,8 @@ impl Follower {
     }
 }
 
-/// Waits for the next value of an optional watch. Returns `None` if there is no watch, if it has ended, or if it has no
-/// value yet.
+/// Waits for the next change of a watch channel, and returns the channel's content, which is itself optional. Returns
+/// `None` at once if there is no channel, or if it has closed.
 async fn next_value<T: Clone>(watch: &mut Watch<T>) -> Option<T> {
     let watch = watch.as_mut()?;
     watch.changed().await.ok()?;
