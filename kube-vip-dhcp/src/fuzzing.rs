@@ -13,6 +13,7 @@ const SERVER_MAC: [u8; 6] = [2; 6];
 pub fn dhcp(bytes: &[u8]) {
     for ipv6 in [false, true] {
         let identity = Identity { ipv6, ..Identity::default() };
+        // `probes` turns on address conflict detection. One client runs with it, and the other without.
         let options = Options { probes: ipv6, ..Options::default() };
         let mut now = Duration::ZERO;
         let mut client = Client::new(options, None, now);

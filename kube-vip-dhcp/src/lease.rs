@@ -48,9 +48,10 @@ impl Lease {
     }
 }
 
-/// A server's timer, if it is set and ends before `limit`.
-fn timer_before(count: u32, limit: Duration) -> Option<Duration> {
-    let timer = seconds(count);
+/// Validates a renewal (T1) or rebinding (T2) time from the server. Returns `None` if it is 0, which means unset, or is
+/// not below `limit`.
+fn timer_before(timer_seconds: u32, limit: Duration) -> Option<Duration> {
+    let timer = seconds(timer_seconds);
     (!timer.is_zero() && timer < limit).then_some(timer)
 }
 
@@ -68,6 +69,7 @@ pub struct Server {
 }
 
 impl Server {
+    /// The address of a DHCPv4 server, which is its four-byte identifier. `None` if `id` has another length.
     pub(crate) fn ipv4(&self) -> Option<Ipv4Addr> {
         <[u8; 4]>::try_from(&*self.id).ok().map(Into::into)
     }

@@ -75,6 +75,7 @@ fn build_message(request: &Request, identity: &Identity, client_address: Ipv4Add
     if address != client_address {
         options.push(DhcpOption::RequestedIpAddress(address));
     }
+    // A renewal must not carry a server identifier (RFC 2131, table 5).
     if kind != Kind::Renew
         && let Some(server_address) = request.server.as_ref().and_then(Server::ipv4)
     {

@@ -143,21 +143,33 @@ impl Advertisement {
         let (address_list, auth_data) =
             body.split_at_checked(address_list_length).ok_or(DecodeError::Truncated)?;
 
-        let pseudo_header =
+        let is_valid_with_pseudo_header =
             version == Version::V3 && checksum(packet, Some([source, destination])) == 0;
         // Only over IPv4 may the checksum leave out the pseudo-header.
-        let is_intact = pseudo_header || (source.is_ipv4() && checksum(packet, None) == 0);
+        let is_intact =
+            is_valid_with_pseudo_header || (source.is_ipv4() && checksum(packet, None) == 0);
         if !is_intact {
             return Err(DecodeError::Checksum);
         }
 
         let interval = parse_interval(version, interval_high, interval_low)?;
         let password = match version {
-            Version::V2 => parse_password(interval_high, auth_data)?,
+            Version::V2 => {
+                let auth_type = interval_high;
+                parse_password(auth_type, auth_data)?
+            }
             Version::V3 => None,
         };
         let addresses = parse_addresses(address_list, source);
-        Ok(Self { version, id, priority, interval, addresses, password, pseudo_header })
+        Ok(Self {
+            version,
+            id,
+            priority,
+            interval,
+            addresses,
+            password,
+            pseudo_header: is_valid_with_pseudo_header,
+        })
     }
 }
 

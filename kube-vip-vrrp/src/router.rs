@@ -112,7 +112,7 @@ struct Master {
     /// The interval in the last advertisement, on which the backups' timers are based.
     interval: Duration,
     /// The other masters that have yet to resign; `None` once this router answers.
-    awaited_rivals: Option<BTreeSet<IpAddr>>,
+    masters_yet_to_resign: Option<BTreeSet<IpAddr>>,
 }
 
 impl Router {
@@ -127,16 +127,18 @@ impl Router {
                 master_down_at,
                 // Since when this router has had a higher priority than the master.
                 outranks_since: None,
+                // This is set once the master down timer expires, or this router may preempt the master.
                 may_become_master: false,
             }),
+            // A sync group can hold this router back from becoming master; see `hold`.
             is_held_back: false,
         }
     }
 
-    /// Continues from the state that another process has saved with [`Self::position`].
+    /// Continues from `position`, the state that another process has saved with [`Self::position`].
     ///
-    /// The flags are not saved: the caller sets the [hold](Self::hold) again, and a backup finds out anew whether it
-    /// may become master.
+    /// Two flags start as false. The caller sets `is_held_back` again with [`Self::hold`], and a backup finds out anew
+    /// whether it `may_become_master`.
     pub fn resume(settings: Settings, position: Position) -> Self {
         let role = match position {
             Position::Backup { master, master_down_at, outranks_since } => Role::Backup(Backup {
@@ -147,7 +149,7 @@ impl Router {
             }),
             Position::Master { since, advertised_at, interval } => {
                 // Only a master that already serves the addresses is saved as one, so it waits for no other master.
-                Role::Master(Master { since, advertised_at, interval, awaited_rivals: None })
+                Role::Master(Master { since, advertised_at, interval, masters_yet_to_resign: None })
             }
         };
         Self { settings, role, is_held_back: false }
@@ -157,12 +159,15 @@ impl Router {
     pub fn position(&self) -> Position {
         match self.role {
             Role::Backup(Backup { master, master_down_at, outranks_since, .. }) => {
-                // `outranks_since` is since when this router has had a higher priority than the master.
+                // `outranks_since` is when this router first found its priority higher than the master's.
                 Position::Backup { master, master_down_at, outranks_since }
             }
-            Role::Master(Master { since, advertised_at, interval, awaited_rivals: None }) => {
-                Position::Master { since, advertised_at, interval }
-            }
+            Role::Master(Master {
+                since,
+                advertised_at,
+                interval,
+                masters_yet_to_resign: None,
+            }) => Position::Master { since, advertised_at, interval },
             // A new master that still waits for rival masters to resign does not serve the addresses yet. It is saved
             // as a backup, which becomes master again unless a rival advertises in time.
             Role::Master(Master { advertised_at, interval, .. }) => Position::Backup {
@@ -173,10 +178,12 @@ impl Router {
         }
     }
 
+    /// This router's role. A new master is only `Claiming` while it waits for other masters to resign: it advertises,
+    /// but does not serve the addresses yet.
     pub fn state(&self) -> State {
         match &self.role {
             Role::Backup(backup) => State::Backup { master: backup.master },
-            Role::Master(Master { awaited_rivals: Some(_), .. }) => State::Claiming,
+            Role::Master(Master { masters_yet_to_resign: Some(_), .. }) => State::Claiming,
             Role::Master(master) => State::Master(master.lease()),
         }
     }
@@ -294,7 +301,7 @@ impl Router {
                 preempts.then(|| self.become_master(Some(received.source), now))
             }
             Role::Master(_) if !has_sender_resigned && settings.loses_to(received) => {
-                self.role = Role::Backup(Backup::of_sender(received, &settings, now));
+                self.role = Role::Backup(Backup::following(received, &settings, now));
                 Some(RESIGNATION_PRIORITY)
             }
             Role::Master(master) => {
@@ -319,8 +326,8 @@ impl Router {
         let latest_expected_call = match &self.role {
             // A running backup is polled when its master down timer expires. Allow it to be one interval late.
             Role::Backup(backup) => backup.master_down_at + self.settings.interval,
-            // A running master extends its lease with each advertisement. The backups take over about one interval
-            // after that lease has ended, so give up halfway there.
+            // A master may serve the addresses until a deadline (its lease), which each advertisement extends. The
+            // backups take over about one interval after that deadline. Allow half of that interval.
             Role::Master(master) => master.lease().until + master.interval / 2,
         };
         if now > latest_expected_call {
@@ -340,16 +347,20 @@ impl Router {
     fn become_master(&mut self, previous_master: Option<IpAddr>, now: Duration) -> u8 {
         let interval = self.settings.interval;
         // Even an empty set means that the wait has begun.
-        let awaited_rivals = Some(BTreeSet::from_iter(previous_master));
-        self.role =
-            Role::Master(Master { since: now, advertised_at: now, interval, awaited_rivals });
+        let masters_yet_to_resign = Some(BTreeSet::from_iter(previous_master));
+        self.role = Role::Master(Master {
+            since: now,
+            advertised_at: now,
+            interval,
+            masters_yet_to_resign,
+        });
         self.settings.priority
     }
 }
 
 impl Backup {
-    /// The state of a backup whose master is the sender of the advertisement that it has `received` just now.
-    fn of_sender(received: Received, settings: &Settings, now: Duration) -> Self {
+    /// Creates the state of a backup that follows the sender of the `received` advertisement as its master.
+    fn following(received: Received, settings: &Settings, now: Duration) -> Self {
         let timeout = settings.master_down_interval(MASTER_DOWN_INTERVALS, received.interval);
         Self {
             master: Some(received.source),
@@ -364,10 +375,11 @@ impl Backup {
     fn follow_master(&mut self, received: Received, settings: &Settings, now: Duration) {
         // A master with mismatched settings may discard this router's advertisements, and would then never yield.
         let outranks_master = settings.priority > received.priority && !received.mismatched;
+        // Keep the start of the preemption delay, because the reset below clears it.
         let outranks_since = self.outranks_since.unwrap_or(now);
 
-        // This restarts the timer, and clears the progress towards preemption.
-        *self = Self::of_sender(received, settings, now);
+        // Reset the whole state, which restarts the master down timer.
+        *self = Self::following(received, settings, now);
         if outranks_master {
             self.outranks_since = Some(outranks_since);
             self.may_become_master = settings.may_preempt(outranks_since, received.interval, now);
@@ -386,6 +398,8 @@ impl Backup {
 }
 
 impl Master {
+    /// The period in which this master may serve the addresses. This is an addition to VRRP: it ends `LEASE_INTERVALS`
+    /// after the last advertisement, and so before any backup takes over.
     fn lease(&self) -> Lease {
         Lease { since: self.since, until: self.advertised_at + LEASE_INTERVALS * self.interval }
     }
@@ -397,7 +411,7 @@ impl Master {
     /// When a new master stops waiting for other masters to resign, and starts to serve the addresses. `None` if it
     /// serves them already.
     fn rival_wait_ends_at(&self) -> Option<Duration> {
-        let rivals = self.awaited_rivals.as_ref()?;
+        let rivals = self.masters_yet_to_resign.as_ref()?;
         // Without a known rival it still listens briefly, since another backup may have become master at the same time.
         let wait =
             if rivals.is_empty() { contention_window(self.interval) } else { RESIGN_TIMEOUT };
@@ -407,13 +421,13 @@ impl Master {
     /// Starts to serve the addresses if the wait for other masters to resign is over.
     fn end_rival_wait_if_due(&mut self, now: Duration) {
         if self.rival_wait_ends_at().is_some_and(|end| now >= end) {
-            self.awaited_rivals = None;
+            self.masters_yet_to_resign = None;
         }
     }
 
     /// Records another master's advertisement, because a new master waits for each rival to resign.
     fn track_rival(&mut self, source: IpAddr, priority: u8) {
-        if let Some(rivals) = &mut self.awaited_rivals {
+        if let Some(rivals) = &mut self.masters_yet_to_resign {
             if priority == RESIGNATION_PRIORITY {
                 rivals.remove(&source);
             } else {
@@ -443,8 +457,8 @@ impl Settings {
     fn master_down_interval(&self, missed_advertisements: u32, interval: Duration) -> Duration {
         let skew = self.max_skew(interval) * (256 - u32::from(self.priority)) / 256;
 
-        // A new master listens for rival masters for one contention window, and then has to add the addresses. It
-        // starts early by one window for each step, so that they do not extend the outage.
+        // A new master briefly listens for other masters, and then has to add the addresses. Start early by that
+        // listening time for each of the two, so that neither extends the outage.
         let head_start = 2 * contention_window(interval);
         (missed_advertisements * interval + skew).saturating_sub(head_start)
     }
@@ -473,6 +487,8 @@ impl Settings {
     }
 }
 
+/// How long a new master listens for backups that have become master at the same time. With a short advertisement
+/// `interval`, it is capped at an eighth of that.
 fn contention_window(interval: Duration) -> Duration {
     CONTENTION_WINDOW.min(interval / 8)
 }

@@ -29,6 +29,10 @@ const PAUSE_AFTER_DECLINE: Duration = Duration::from_secs(10);
 /// How often the pause doubles at most, after repeated declines and after repeated refusals of a request.
 const MAX_DECLINE_DOUBLINGS: u32 = 8;
 const MAX_REFUSAL_DOUBLINGS: u32 = 6;
+/// The pause after the first refusal of a request.
+const FIRST_PAUSE_AFTER_REFUSAL: Duration = Duration::from_millis(500);
+/// The value of [`Options::attempts`] with which a client never gives up.
+const UNLIMITED_ATTEMPTS: u32 = 0;
 
 /// A revoked address must be gone before the server pings it (RFC 2131 §2.2), or another one is offered.
 const PAUSE_AFTER_REVOCATION: Duration = Duration::from_secs(1);
@@ -178,11 +182,12 @@ impl Client {
         }
     }
 
-    /// Whether it is bound, or has backed off from a silent server.
+    /// Whether [`Self::renew_by`] may bring the next message forward: the client is bound, or its first few renewal
+    /// messages have gone unanswered and it now waits longer between them.
     #[doc(hidden)]
     pub fn can_renew(&self) -> bool {
-        self.state == State::Bound
-            || self.is_extending() && self.packets_sent >= PACKETS_PER_ATTEMPT
+        let is_server_silent = self.is_extending() && self.packets_sent >= PACKETS_PER_ATTEMPT;
+        self.state == State::Bound || is_server_silent
     }
 
     /// Whether the client uses a lease that the server did not extend when it was first asked to.
@@ -295,11 +300,12 @@ impl Client {
             State::Requesting(Offer { address, server, .. }) => {
                 (self.request(Kind::Request, Some(address), Some(server), now), backoff)
             }
+            // After a refused renewal, the client asks once for a new lease of the address, and waits only briefly.
             State::Reclaiming(server) => {
                 (self.request(Kind::Request, preferred_address, Some(server), now), FIRST_TIMEOUT)
             }
-            // The pause grows exponentially. A server withholds a declined address for a long time, so a host that
-            // answers every probe could otherwise make this client exhaust the server's pool.
+            // The pause doubles with each failure. Each decline takes an address out of the server's pool for a long
+            // time, so quick retries could exhaust that pool.
             State::Declining(lease) => {
                 let request = self.request(Kind::Decline, Some(lease.address), lease.server, now);
                 let doublings = self.failures.min(MAX_DECLINE_DOUBLINGS);
@@ -307,14 +313,17 @@ impl Client {
             }
             State::Renewing | State::Rebinding => {
                 let lease = self.lease.as_ref()?;
-                (self.extension_request(lease, now), self.extension_timeout(lease, backoff, now))
+                (
+                    self.renew_or_rebind_request(lease, now),
+                    self.renew_or_rebind_timeout(lease, backoff, now),
+                )
             }
         };
         Some((Transmit::Message(request), timeout))
     }
 
     /// The next message that tries to extend `lease`: a Renew or Rebind, or now and then a Discover.
-    fn extension_request(&self, lease: &Lease, now: Duration) -> Request {
+    fn renew_or_rebind_request(&self, lease: &Lease, now: Duration) -> Request {
         let address = Some(lease.address);
 
         // Renewing fails with two kinds of servers: one that has forgotten the lease stays silent (RFC 2131 §4.3.2),
@@ -335,7 +344,7 @@ impl Client {
     ///
     /// The RFC's minimum of 60 s is too long for short leases, so the minimum is `FIRST_TIMEOUT`. The maximum is
     /// `backoff`, the usual retransmission timeout, for the first few messages, and `MAX_TIMEOUT` after them.
-    fn extension_timeout(&self, lease: &Lease, backoff: Duration, now: Duration) -> Duration {
+    fn renew_or_rebind_timeout(&self, lease: &Lease, backoff: Duration, now: Duration) -> Duration {
         let deadline =
             if self.state == State::Renewing { lease.rebind_at } else { lease.expires_at };
         let remaining = deadline.saturating_sub(now);
@@ -365,7 +374,7 @@ impl Client {
             // The one request for an address whose renewal was refused has got no reply.
             State::Reclaiming(_) if self.packets_sent > 0 => self.drop_lease_and_rediscover(now),
             // A Decline is sent only once.
-            State::Declining(_) if self.packets_sent > 0 => self.fail_attempt(now),
+            State::Declining(_) if self.packets_sent > 0 => self.fail_and_rediscover_at(now),
             State::Selecting | State::Requesting(_) if self.packets_sent == PACKETS_PER_ATTEMPT => {
                 self.fail_unanswered_attempt(now);
             }
@@ -375,7 +384,7 @@ impl Client {
 
     /// Records that no server has answered, and pauses for [`PAUSE_AFTER_GIVING_UP`] once the attempts are used up.
     fn fail_unanswered_attempt(&mut self, now: Duration) {
-        self.fail_attempt(now);
+        self.fail_and_rediscover_at(now);
         self.error = Some(Error::Timeout);
 
         let is_limited = self.options.attempts > 0;
@@ -464,18 +473,18 @@ impl Client {
         }
     }
 
-    /// Looks for a server again, after a pause that grows with each failure. If the client holds the address that the
-    /// server has `refused`, it drops that lease.
-    fn handle_refused_request(&mut self, refused: IpAddr, now: Duration) {
-        if self.held_address() == Some(refused) {
+    /// Handles the server's refusal to lease `refused_address`: drops the lease if it is for that address, and looks
+    /// for a server again after a pause that doubles with each failure.
+    fn handle_refused_request(&mut self, refused_address: IpAddr, now: Duration) {
+        if self.held_address() == Some(refused_address) {
             self.revoke();
         }
         // From here on, ask only for an address that the client still holds.
         self.options.hint = self.held_address();
 
         let backoff_factor: u32 = 1 << self.failures.min(MAX_REFUSAL_DOUBLINGS);
-        let pause = FIRST_TIMEOUT / 4 * backoff_factor;
-        self.fail_attempt(now + pause);
+        let pause = FIRST_PAUSE_AFTER_REFUSAL * backoff_factor;
+        self.fail_and_rediscover_at(now + pause);
     }
 
     /// Whether this server may grant or refuse the current request.
@@ -513,11 +522,12 @@ impl Client {
             State::Probing(lease) => lease.clone(),
             _ => self.lease.take()?,
         };
+        // Stop sending, by making the next packet never due. This also draws a transaction ID for the Release.
         let never = Duration::MAX;
         self.begin_transaction(State::Selecting, never);
 
         let server = lease.server?;
-        // This is the first message of its transaction, so its elapsed time must be zero.
+        // `request` computes the elapsed time as `sent_at - first_packet_at`. For a first message it must be zero.
         let sent_at = self.first_packet_at;
         Some(self.request(Kind::Release, Some(lease.address), Some(server), sent_at))
     }
@@ -547,7 +557,7 @@ impl Client {
     fn bind(&mut self, lease: Lease) {
         self.enter_state(State::Bound, lease.renew_at);
         self.options.hint = Some(lease.address);
-        self.options.attempts = 0;
+        self.options.attempts = UNLIMITED_ATTEMPTS;
         self.lease = Some(lease);
         self.failures = 0;
     }
@@ -570,7 +580,7 @@ impl Client {
     }
 
     /// Counts a failure, and looks for a server again at `at`.
-    fn fail_attempt(&mut self, at: Duration) {
+    fn fail_and_rediscover_at(&mut self, at: Duration) {
         self.failures = self.failures.saturating_add(1);
         self.begin_transaction(State::Selecting, at);
     }
@@ -581,7 +591,8 @@ impl Client {
         self.enter_state(state, at);
     }
 
-    /// Switches to `state`, whose first packet is due at the time `at`, and resets the count of sent packets.
+    /// Switches to `state`, whose first packet is due at the time `at`. Resets what is tracked per state: the count of
+    /// sent packets, and whether the server has offered another address than the leased one.
     fn enter_state(&mut self, state: State, at: Duration) {
         self.state = state;
         self.packets_sent = 0;

@@ -74,7 +74,7 @@ pub struct Candidate {
     /// The oldest key at the last read.
     oldest_key: Option<Entry>,
     /// The earliest takeover time. An unfenced previous owner needs time to notice that it has lost.
-    free_at: Duration,
+    earliest_takeover_at: Duration,
     /// The term that the kernel was given last; `None` while this host is not the owner.
     term: Option<Term>,
     /// The epoch of the last term.
@@ -82,7 +82,7 @@ pub struct Candidate {
     /// When the request in flight was sent.
     request_sent_at: Option<Duration>,
     next_request_at: Duration,
-    random: u64,
+    rng_state: u64,
 }
 
 /// This host's etcd lease and key.
@@ -107,12 +107,12 @@ impl Candidate {
             is_eligible: true,
             session: None,
             oldest_key: None,
-            free_at: Duration::ZERO,
+            earliest_takeover_at: Duration::ZERO,
             term: None,
             epoch: 0,
             request_sent_at: None,
             next_request_at: Duration::ZERO,
-            random: seed,
+            rng_state: seed,
         }
     }
 
@@ -178,7 +178,7 @@ impl Candidate {
             if self.request_sent_at.is_some() { Duration::MAX } else { self.next_request_at };
         let ownership_ends = self.term.map_or(Duration::MAX, |term| term.until);
         let ownership_begins = match self.term {
-            None if self.has_oldest_key() => self.free_at,
+            None if self.has_oldest_key() => self.earliest_takeover_at,
             _ => Duration::MAX,
         };
         next_request.min(ownership_ends).min(ownership_begins)
@@ -194,7 +194,7 @@ impl Candidate {
         Standing::Follower { holder: self.oldest_key.as_ref().map(|key| key.name.clone()) }
     }
 
-    /// Whether this host has left nothing in etcd.
+    /// Whether this host is out of the election: it has no etcd lease, and no request in flight that could create one.
     pub fn is_out(&self) -> bool {
         self.session.is_none() && self.request_sent_at.is_none()
     }
@@ -214,7 +214,8 @@ impl Candidate {
     fn owned_until(&self, now: Duration) -> Option<Duration> {
         let session = self.session?;
         let wants_to_own = self.is_eligible && !session.is_leaving;
-        let has_won = self.has_oldest_key() && now >= self.free_at;
+        // A takeover is delayed if the previous owner may still answer for the VIP after its lease has expired.
+        let has_won = self.has_oldest_key() && now >= self.earliest_takeover_at;
         let is_lease_valid = session.until > now;
         (wants_to_own && has_won && is_lease_valid).then_some(session.until)
     }
@@ -229,9 +230,8 @@ impl Candidate {
         Term { epoch: self.epoch, until }
     }
 
-    /// Chooses the next request to etcd. An eligible host obtains a lease, creates its key
-    /// (`Enter`), and then polls the oldest key (`Look`) between renewals. An ineligible host
-    /// revokes its lease (`Leave`), after which the result is `None`.
+    /// Chooses the next request to etcd. An eligible host obtains a lease, creates its key, and then polls the oldest
+    /// key between renewals. An ineligible host revokes its lease, after which the result is `None`.
     fn next_request(&mut self, now: Duration) -> Option<Request> {
         let Some(session) = &mut self.session else {
             return self.is_eligible.then(|| Request::Grant(self.next_lease_id()));
@@ -242,27 +242,31 @@ impl Candidate {
         }
 
         let request = if session.is_leaving {
+            // Revoke the lease, which deletes the key.
             Request::Leave(session.lease)
         } else if now >= session.renew_at {
             // Renew even past the local deadline: the lease may have survived an etcd outage.
             Request::Renew(session.lease)
         } else if session.key_revision.is_none() {
+            // Create this host's key.
             Request::Enter(session.lease)
         } else {
+            // Read the oldest key.
             Request::Look
         };
         Some(request)
     }
 
-    /// Draws a lease ID from the upper, more random bits of Knuth's linear congruential generator.
+    /// Generates a new lease ID, by advancing Knuth's linear congruential generator by one step.
     fn next_lease_id(&mut self) -> u64 {
-        self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        self.last_lease_id()
+        self.rng_state = self.rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
+        self.current_lease_id()
     }
 
-    /// The most recently drawn lease ID.
-    fn last_lease_id(&self) -> u64 {
-        self.random >> 32
+    /// The lease ID that was generated last: the upper half of the random generator's state, which is the more random
+    /// one.
+    fn current_lease_id(&self) -> u64 {
+        self.rng_state >> 32
     }
 
     /// Updates the session (this host's etcd lease and key) from etcd's `answer`, and schedules the next request.
@@ -281,6 +285,7 @@ impl Candidate {
                     session.key_revision = Some(revision);
                 }
             }
+            // The result of reading the election's oldest key.
             Answer::First(oldest_key) => {
                 self.observe_oldest_key(oldest_key, now);
                 // Once its own key exists, this host only polls and renews.
@@ -290,9 +295,10 @@ impl Candidate {
                     self.next_request_at = session.renew_at.min(now + self.timing.retry);
                 }
             }
-            // The request has failed or timed out.
+            // The response is missing or an error, so the lease's state is unknown. Retry sooner than a normal poll.
             Answer::Lost => {
-                self.next_request_at = now + (self.timing.retry / 4).max(MIN_RETRY_DELAY);
+                let retry_delay = (self.timing.retry / 4).max(MIN_RETRY_DELAY);
+                self.next_request_at = now + retry_delay;
             }
         }
     }
@@ -300,7 +306,7 @@ impl Candidate {
     /// Records that etcd has granted or renewed this host's lease for `ttl`, in answer to a request sent at `sent_at`.
     fn extend_session(&mut self, sent_at: Duration, ttl: Duration) {
         self.session = Some(Session {
-            lease: self.last_lease_id(),
+            lease: self.current_lease_id(),
             is_leaving: false,
             // Counting from the send time is safe, because etcd counts from receipt.
             until: sent_at + Timing::usable(ttl),
@@ -327,7 +333,7 @@ impl Candidate {
         let follows_unfenced_owner =
             previous_owner.is_some_and(|owner| !owner.fenced && owner.name != self.name);
         if self.has_oldest_key() && follows_unfenced_owner {
-            self.free_at = now + self.timing.lease;
+            self.earliest_takeover_at = now + self.timing.lease;
         }
     }
 }

@@ -68,10 +68,12 @@ impl Protocol for EtcdProtocol {
         self.candidate.step(now, event)
     }
 
+    /// Returns the deadline for the next step, as time since boot.
     fn wake(&self) -> Duration {
         self.candidate.wake()
     }
 
+    /// Whether this host has finished leaving the election.
     fn is_out(&self) -> bool {
         self.candidate.is_out()
     }
@@ -124,7 +126,9 @@ impl Protocol for EtcdProtocol {
         Event::Answered(answer)
     }
 
+    /// Converts the caller's inputs (`control`) into events. Only this host's eligibility matters to an etcd election.
     fn on_control(&mut self, control: Control) -> Vec<Event> {
-        vec![Event::Fit(control.is_eligible())]
+        let eligibility_event = Event::Fit(control.is_eligible());
+        vec![eligibility_event]
     }
 }

@@ -39,21 +39,25 @@ impl KeyPrefix {
         format!("{}/", self.election)
     }
 
-    /// Returns the URL path and JSON body of `request` for etcd's gateway. `ttl` applies to a new
-    /// lease.
+    /// Returns the URL path and JSON body of `request` for etcd's gateway. `ttl` applies to a new lease. A request
+    /// names its lease by a random number, from which the etcd lease ID is derived.
     pub(super) fn encode(&self, request: Request, ttl: Duration) -> (&'static str, Value) {
         match request {
-            Request::Grant(lease) => {
+            Request::Grant(lease_number) => {
                 let seconds = ttl.as_secs().to_string();
-                ("/v3/lease/grant", json!({ "ID": self.own_lease_id(lease), "TTL": seconds }))
+                (
+                    "/v3/lease/grant",
+                    json!({ "ID": self.own_lease_id(lease_number), "TTL": seconds }),
+                )
             }
-            Request::Renew(lease) => {
-                ("/v3/lease/keepalive", json!({ "ID": self.own_lease_id(lease) }))
+            Request::Renew(lease_number) => {
+                ("/v3/lease/keepalive", json!({ "ID": self.own_lease_id(lease_number) }))
             }
-            Request::Leave(lease) => {
-                ("/v3/lease/revoke", json!({ "ID": self.own_lease_id(lease) }))
+            // Leaving the election revokes the lease, entering it creates a key, and looking reads the oldest key.
+            Request::Leave(lease_number) => {
+                ("/v3/lease/revoke", json!({ "ID": self.own_lease_id(lease_number) }))
             }
-            Request::Enter(lease) => ("/v3/kv/txn", self.create_key_body(lease)),
+            Request::Enter(lease_number) => ("/v3/kv/txn", self.create_key_body(lease_number)),
             Request::Look => ("/v3/kv/range", self.oldest_key_body()),
         }
     }
@@ -125,10 +129,12 @@ impl KeyPrefix {
         let key = from_base64(entry.get("key")?)?;
 
         let hex_id = key.strip_prefix(&self.prefix())?;
-        // An agent is fenced if its kernel stops answering for the VIP before its lease expires. Such an agent puts a
-        // hash of the election and its name into the upper half of its lease IDs. `lease_id` recomputes that half, so
-        // it leaves only their IDs unchanged.
-        let fenced = u64::from_str_radix(hex_id, 16).is_ok_and(|id| id == self.lease_id(&name, id));
+        // An agent is fenced if its kernel stops answering for the VIP before its lease expires. Such an agent builds
+        // its IDs with `lease_id`, which puts a hash of its name into the upper half.
+        let fenced = u64::from_str_radix(hex_id, 16).is_ok_and(|id| {
+            let id_with_name_hash = self.lease_id(&name, id);
+            id == id_with_name_hash
+        });
         Some(Entry { revision: integer_field(entry, "create_revision"), name, fenced })
     }
 }

@@ -154,11 +154,12 @@ impl LeaseApi {
                 ObservedLease { lease: Some((version, _)) } if !is_read => {
                     (Answer::Written(version), None)
                 }
-                // The result of a read: the current state of the Lease.
+                // A read yields the Lease's current state. A successful write always returns a Lease, and is handled
+                // above.
                 observed => (Answer::Is(observed), None),
             },
             Err(error) if !is_read && self.is_write_conflict(&error) => (Answer::Conflict, None),
-            // `Lost` means that the request has failed, and says nothing about who holds the Lease.
+            // The response is lost or an error. That says nothing about who holds the Lease.
             Err(error) => (Answer::Lost, Some(error)),
         }
     }
@@ -169,7 +170,8 @@ impl LeaseApi {
         status.code == 409 || (status.code == 404 && self.has_seen_lease())
     }
 
-    /// Whether the Lease has ever been seen. If not, a 404 means that its namespace is missing.
+    /// Whether the Lease has ever been seen. If not, a write creates it, so a 404 to a write means that the namespace
+    /// is missing.
     fn has_seen_lease(&self) -> bool {
         !self.recent_metadata.is_empty()
     }

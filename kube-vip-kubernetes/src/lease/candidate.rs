@@ -100,7 +100,7 @@ pub struct Candidate {
     pub(super) is_eligible: bool,
     pub(super) gives_others_head_start: bool,
     /// No other host would take a free Lease sooner.
-    is_unopposed: bool,
+    skips_head_start: bool,
     /// This host is the first of a group's successors, so it needs no jitter.
     pub(super) is_first_successor: bool,
     permission: Permission,
@@ -115,7 +115,7 @@ pub struct Candidate {
     next_request_at: Duration,
     /// The `renewTime` of the record that was written last, in Unix microseconds.
     last_renew_micros: i64,
-    random: u64,
+    rng_state: u64,
 }
 
 /// Which records an eligible candidate may write.
@@ -174,7 +174,8 @@ impl Candidate {
             fenced,
             is_eligible: true,
             gives_others_head_start: false,
-            is_unopposed: false,
+            // These two are set later from the other agents' messages, and shorten the wait for a free Lease.
+            skips_head_start: false,
             is_first_successor: false,
             // It may acquire a free Lease, and needs no minimum epoch for that.
             permission: Permission::WhenFree(None),
@@ -185,20 +186,26 @@ impl Candidate {
             term: None,
             next_request_at: Duration::ZERO,
             last_renew_micros: 0,
-            random: seed,
+            rng_state: seed,
         }
     }
 
-    /// Defers the first read to `until`, because a watch is expected to deliver the Lease first.
+    /// Defers the first read of the Lease to `first_read_at`. Use this if a watch is about to tell the candidate its
+    /// state.
     #[must_use]
-    pub fn told_by(self, until: Duration) -> Self {
-        Self { next_request_at: until, ..self }
+    pub fn told_by(self, first_read_at: Duration) -> Self {
+        Self { next_request_at: first_read_at, ..self }
     }
 
-    /// When [`Event::Wake`] is due, since the host's boot.
+    /// Returns the deadline for the next [`Event::Wake`], as time since boot: when the next request is due, or this
+    /// host's ownership ends.
     pub fn wake(&self) -> Duration {
-        let end = self.term.map_or(Duration::MAX, |term| term.until);
-        if self.in_flight.is_some() { end } else { self.next_request_at.min(end) }
+        let ownership_ends_at = self.term.map_or(Duration::MAX, |term| term.until);
+        if self.in_flight.is_some() {
+            ownership_ends_at
+        } else {
+            self.next_request_at.min(ownership_ends_at)
+        }
     }
 
     /// This host's role at `now`.
@@ -212,15 +219,16 @@ impl Candidate {
 
     /// Whether another host, or a second agent on this one, uses the same `holderIdentity`.
     pub fn has_namesake(&self) -> bool {
-        // A record that is no newer than this process's last write may be its own, since a write can take effect long
-        // after its request timed out.
+        // `is_ours` misses a write of this process that took effect long after its request had timed out. So a foreign
+        // record must also be newer than this process's last write.
         self.observed.as_ref().is_some_and(|observed| {
             let is_foreign = !observed.is_ours && observed.record.renewed > self.last_renew_micros;
             is_foreign && observed.record.holder == self.name
         })
     }
 
-    /// Whether this host has released the Lease and has no writes outstanding.
+    /// Whether this host has finished leaving the election: it is ineligible, does not hold the Lease, and has no
+    /// request or unconfirmed write outstanding.
     pub fn is_out(&self) -> bool {
         !self.is_eligible
             && !self.holds_lease()
@@ -236,8 +244,9 @@ impl Candidate {
         actions
     }
 
-    /// Updates the election state for an event, and adds the resulting actions to `actions`. The
-    /// caller then uses [`Self::send_due_request`] to start the next scheduled request.
+    /// Updates the election state for an event: a timer, a watch event, an API response, or a change of this host's
+    /// eligibility or head start. Adds the resulting actions to `actions`. The caller then uses
+    /// [`Self::send_due_request`] to start the next scheduled request.
     pub(super) fn apply_event(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Wake => {}
@@ -306,9 +315,9 @@ impl Candidate {
 
     /// Records whether no other host would take a free Lease sooner. If so, this host skips the
     /// head start that it would give others.
-    pub(super) fn set_unopposed(&mut self, now: Now, is_unopposed: bool) {
-        let has_changed = self.is_unopposed != is_unopposed;
-        self.is_unopposed = is_unopposed;
+    pub(super) fn set_skips_head_start(&mut self, now: Now, skips_head_start: bool) {
+        let has_changed = self.skips_head_start != skips_head_start;
+        self.skips_head_start = skips_head_start;
         if has_changed && self.gives_others_head_start && !self.holds_lease() {
             self.schedule_next_request(now);
         }
@@ -323,16 +332,27 @@ impl Candidate {
         self.next_request_at = self.next_request_at.min(now.boot);
     }
 
-    /// When the record alone would let this host own the Lease.
+    /// The earliest time at which this host may write the Lease as its holder, judging by the Lease object and not by
+    /// other agents' messages. `None` before the first read.
     pub(super) fn free_at(&self) -> Option<Duration> {
         let observed = self.observed.as_ref()?;
-        Some(if self.holds_lease() { observed.since } else { observed.free_at + self.head_start() })
+        Some(if self.holds_lease() {
+            observed.since
+        } else {
+            observed.free_at + self.head_start_for_others()
+        })
     }
 
-    /// The longest term that this host may be offered.
+    /// How long this host may answer for the VIPs after it has sent a renewal for `duration`.
     pub(super) fn usable_term(&self, duration: Duration) -> Duration {
-        let usable = Timing::usable(duration);
-        if self.fenced { usable } else { usable.min(self.timing.renew) }
+        let duration_less_clock_drift = Timing::usable(duration);
+        // Unless the kernel enforces the deadline (`fenced`), step down at the renew deadline, which leaves time to
+        // remove the VIPs.
+        if self.fenced {
+            duration_less_clock_drift
+        } else {
+            duration_less_clock_drift.min(self.timing.renew)
+        }
     }
 
     /// Whether the last known Lease names this host and was written by it. After the Lease's
@@ -340,13 +360,14 @@ impl Candidate {
     pub(super) fn holds_lease(&self) -> bool {
         let Some(observed) = &self.observed else { return false };
         let is_ours = observed.is_ours && observed.record.holder == self.name;
-        is_ours && (self.is_eligible || observed.version.is_some())
+        let lease_exists = observed.version.is_some();
+        is_ours && (self.is_eligible || lease_exists)
     }
 
     /// Handles a version of the Lease from the watch, which may be stale. It becomes the known state if that is
     /// harmless. Otherwise it is set aside, and the next request reads the Lease to verify it.
     fn on_watch_event(&mut self, now: Now, event: ObservedLease, actions: &mut Vec<Action>) {
-        if self.is_known(&event) {
+        if self.is_current_version(&event) {
             return;
         }
 
@@ -393,7 +414,8 @@ impl Candidate {
         }
 
         // A watch event that was set aside needs no further read if the answer has shown the same version.
-        if self.unverified_watch_event.as_ref().is_some_and(|event| self.is_known(event)) {
+        if self.unverified_watch_event.as_ref().is_some_and(|event| self.is_current_version(event))
+        {
             self.unverified_watch_event = None;
         }
     }
@@ -409,7 +431,7 @@ impl Candidate {
         // If the read after a write conflict finds the Lease unchanged, the retry delay that is already set must stay.
         // Otherwise failing writes would loop.
         let must_back_off =
-            self.is_known(&lease) && request == (Pending::Read { after_conflict: true });
+            self.is_current_version(&lease) && request == (Pending::Read { after_conflict: true });
 
         self.adopt_version(now, lease, actions);
         if !must_back_off {
@@ -443,11 +465,12 @@ impl Candidate {
             return;
         }
 
-        // Read (`Look`) at once. If that finds the Lease unchanged, the delay applies to the next request, so that
-        // failing writes cannot loop.
+        // The read goes out now, but the write after it may have to wait for this delay. That keeps a write that always
+        // fails from looping.
         self.next_request_at = now.boot + self.retry_delay();
         self.in_flight = Some(Pending::Read { after_conflict: true });
-        actions.push(Action::Ask(Request::Look));
+        let read = Request::Look;
+        actions.push(Action::Ask(read));
     }
 
     /// Whether `record` is a manual edit of the observed record.
@@ -456,24 +479,27 @@ impl Candidate {
         observed.is_some_and(|observed| record != observed && record.is_edit_of(observed))
     }
 
-    fn is_known(&self, lease: &ObservedLease) -> bool {
-        let version = lease.lease.as_ref().map(|(version, _)| version);
+    /// Whether `incoming` has the same `resourceVersion` as the last observed state. A missing Lease has none.
+    fn is_current_version(&self, incoming: &ObservedLease) -> bool {
+        let version = incoming.lease.as_ref().map(|(version, _)| version);
         self.observed.as_ref().is_some_and(|observed| observed.version.as_ref() == version)
     }
 
-    /// Makes `lease` the known state of the Lease, and updates this host's term of ownership. A confirmed write of this
-    /// host extends the term. Another holder's write, or a manual edit that shortens the Lease, ends it; a deletion
-    /// does not.
-    fn adopt_version(&mut self, now: Now, lease: ObservedLease, actions: &mut Vec<Action>) {
-        if self.is_known(&lease) {
+    /// Makes `incoming` the known state of the Lease, and updates this host's term of ownership. A confirmed write of
+    /// this host extends the term. Another holder's write, or a manual edit that shortens the Lease, ends it; a
+    /// deletion does not.
+    fn adopt_version(&mut self, now: Now, incoming: ObservedLease, actions: &mut Vec<Action>) {
+        if self.is_current_version(&incoming) {
             return;
         }
 
+        // This is `Some` if the record is one that this host has sent and not seen confirmed yet.
         let own_write_sent_at =
-            lease.lease.as_ref().and_then(|(_, record)| self.unconfirmed_write_sent_at(record));
+            incoming.lease.as_ref().and_then(|(_, record)| self.unconfirmed_write_sent_at(record));
+        // Those writes all expected the previous version, so none of the others can succeed any more.
         self.unconfirmed_writes.clear();
         let previous = self.observed.take();
-        let Some((version, record)) = lease.lease else {
+        let Some((version, record)) = incoming.lease else {
             self.observed = Some(self.state_after_deletion(now, previous));
             return;
         };
@@ -483,6 +509,7 @@ impl Candidate {
             self.state_of_new_version(now, previous.as_ref(), version, record, is_own_write);
         self.update_last_renew_time(previous.as_ref(), &current);
 
+        // `is_ours` also covers a manual edit of a record that this host has written.
         let is_shortened = previous.is_some_and(|previous| {
             current.is_ours && current.record.is_shortening_edit_of(&previous.record)
         });
@@ -493,17 +520,18 @@ impl Candidate {
         if !self.holds_lease() || is_shortened {
             self.end_term(actions);
         } else if let Some(sent_at) = own_write_sent_at {
+            // The term counts from when the write was sent, less a safety margin.
             let until = sent_at + self.usable_term(duration);
             self.extend_term(now, Term { epoch, until }, actions);
         }
     }
 
     /// Advances `last_renew_micros`, the newest `renewTime` that this host has written, if the `current` record is its
-    /// own. A record with this host's name and a newer time than that suggests a second host with the same name.
+    /// own.
     fn update_last_renew_time(&mut self, previous: Option<&Observed>, current: &Observed) {
         let record = &current.record;
-        // The epoch goes backwards if etcd is restored from a backup. A record with this host's name is then an old one
-        // of its own.
+        // `leaseTransitions` goes backwards if etcd is restored from a backup. A record with this host's name is then
+        // an old one of its own, although it matches no pending write.
         let is_restored = record.holder == self.name
             && previous
                 .is_some_and(|previous| is_newer(previous.record.transitions, record.transitions));
@@ -513,8 +541,10 @@ impl Candidate {
         }
     }
 
-    /// The known state after the Lease was found missing. Its holder keeps its term and recreates the Lease when it
-    /// notices. So if a `previous` state is known, its record is kept, and other hosts wait a whole lease duration.
+    /// Builds the known state for a Lease that was found missing.
+    ///
+    /// The last holder may go on answering for the VIPs, and will recreate the Lease. So the `previous` record, if any,
+    /// is kept, and other hosts wait a whole lease duration.
     fn state_after_deletion(&self, now: Now, previous: Option<Observed>) -> Observed {
         let is_ours = self.term.is_some_and(|term| now.boot < term.until);
         let (record, free_at) = match previous {
@@ -524,7 +554,8 @@ impl Candidate {
             }
             None => (Record::default(), now.boot),
         };
-        Observed { version: None, record, since: now.boot, free_at, is_ours }
+        let observed_at = now.boot;
+        Observed { version: None, record, since: observed_at, free_at, is_ours }
     }
 
     /// Builds the known state for a `version` of the Lease that this host has not seen before, whoever wrote it.
@@ -557,7 +588,7 @@ impl Candidate {
             return self.state_after_manual_edit(now, previous, version, record);
         }
 
-        let free_at = self.free_after_write(now, &record, previous);
+        let free_at = self.takeover_time_after_write(now, &record, previous);
         Observed { version, record, since, free_at, is_ours: is_own_write }
     }
 
@@ -584,11 +615,16 @@ impl Candidate {
         Observed { version, record, since: now.boot, free_at, is_ours }
     }
 
-    /// When this host may acquire the Lease, given that `record` was first observed at `now`:
-    /// normally once the record's duration has passed.
-    fn free_after_write(&self, now: Now, record: &Record, previous: &Observed) -> Duration {
-        // A client-go process that resumes after a long pause may release another host's Lease. Give that holder time
-        // to notice.
+    /// When this host may acquire the Lease, after some candidate has replaced the `previous` state with `record`.
+    /// Normally that is one lease duration from `now`, or at once after a release.
+    fn takeover_time_after_write(
+        &self,
+        now: Now,
+        record: &Record,
+        previous: &Observed,
+    ) -> Duration {
+        // A client-go process that resumes after a long pause may release a Lease that it no longer holds. If the real
+        // holder is another host, wait one retry period for that host to notice.
         let is_doubtful_release = record.is_released_by_client_go() && !previous.is_ours;
         let wait = if is_doubtful_release { self.timing.retry } else { record.takeover_wait() };
         now.boot + wait
@@ -619,10 +655,12 @@ impl Candidate {
     /// period after the last. A follower polls the Lease, or tries to acquire it once it is free.
     fn schedule_next_request(&mut self, now: Now) {
         let Some(observed) = &self.observed else { return };
+        // `permission` says which writes the election among the agents allows this host.
         let may_write = self.permission != Permission::None;
         let must_release = !self.is_eligible;
         let must_overwrite = match self.permission {
-            // The Lease has to show this host as its holder, with this epoch.
+            // This host has taken over with `epoch`, so the Lease must name it and have that epoch as
+            // `leaseTransitions`.
             Permission::Always(epoch) => {
                 !self.holds_lease() || observed.record.transitions != epoch
             }
@@ -660,7 +698,7 @@ impl Candidate {
         let jitter = self.timing.retry.mul_f64(jitter_fraction);
 
         if self.is_eligible && may_write {
-            let acquire_at = (free_at + self.head_start()).max(now.boot) + jitter;
+            let acquire_at = (free_at + self.head_start_for_others()).max(now.boot) + jitter;
             poll_at.min(acquire_at)
         } else {
             poll_at
@@ -668,13 +706,14 @@ impl Candidate {
     }
 
     /// How long this host leaves a free Lease to others.
-    fn head_start(&self) -> Duration {
+    fn head_start_for_others(&self) -> Duration {
         if self.defers_to_others() { HEAD_START } else { Duration::ZERO }
     }
 
-    /// Whether another host may be a better holder.
+    /// Whether this host leaves a free Lease to others at first. It skips that head start if no other host would use
+    /// it.
     pub(super) fn defers_to_others(&self) -> bool {
-        self.gives_others_head_start && !self.is_unopposed
+        self.gives_others_head_start && !self.skips_head_start
     }
 
     /// The jittered delay before retrying a failed request.
@@ -716,8 +755,8 @@ impl Candidate {
     fn next_record(&self, now: Now, observed: &Observed) -> Option<Record> {
         let previous = &observed.record;
         let mut renew_time = next_renew_time(self.last_renew_micros, now.wall);
-        // Hosts may round their timestamps up to the next second, so another one may have written the same. An
-        // unchanged timestamp would look like a manual edit.
+        // A record that changes while `renewTime` stays the same is taken for a manual edit, so avoid that. It can
+        // happen because hosts round this time up to a whole second.
         if renew_time == previous.renewed {
             renew_time += 1;
         }
@@ -726,14 +765,14 @@ impl Candidate {
             return self.holds_lease().then(|| previous.released(renew_time));
         }
 
-        let transitions = self.epoch_to_write(now, observed)?;
-        let is_renewal = self.holds_lease() && transitions == previous.transitions;
+        let epoch = self.epoch_to_write(now, observed)?;
+        let is_renewal = self.holds_lease() && epoch == previous.transitions;
         Some(Record {
             holder: self.name.clone(),
             seconds: self.timing.lease.as_secs() as u32,
             acquired: if is_renewal { previous.acquired } else { renew_time },
             renewed: renew_time,
-            transitions,
+            transitions: epoch,
         })
     }
 
@@ -771,8 +810,8 @@ impl Candidate {
 
     /// A random number in `0.0..1.0`, from splitmix64.
     fn next_random(&mut self) -> f64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.random;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.rng_state;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^= mixed >> 31;

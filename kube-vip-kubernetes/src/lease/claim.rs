@@ -77,8 +77,9 @@ impl ClaimKind {
             .find(|kind| *kind as u8 == number)
     }
 
-    /// Whether the sender answers, or is about to.
-    pub(super) fn is_active(self) -> bool {
+    /// Whether the sender serves the Lease's VIPs, or is about to (`Taking`). A `Held` Lease is being renewed, and a
+    /// `Kept` one is not.
+    pub(super) fn claims_ownership(self) -> bool {
         matches!(self, Self::Taking | Self::Held | Self::Kept)
     }
 }

@@ -11,9 +11,11 @@ use crate::client::{Access, LazyClient};
 /// The prefix of Go kube-vip's field manager, which derives from its executable name.
 const GO_MANAGER_PREFIX: &str = "kube-vip";
 
-/// Fetches a Lease, and describes its owner if that is another program or the control plane, as in "owned by X". A
-/// Service must not use such a Lease. Returns `None` if the Lease does not exist or is a Service Lease of Rust or Go
-/// kube-vip. `is_node` tells whether a name is that of a Node.
+/// Fetches a Lease, and describes its owner if that is a stranger: another program, or the control plane. A Service
+/// must not use such a Lease. Returns `None` if the Lease does not exist, or kube-vip uses it for Services.
+///
+/// `is_node` tells whether a name is that of a Node. If the Lease's creator is unknown, a holder that is no Node marks
+/// it as foreign.
 pub async fn stranger(
     server: &Access,
     lease: &LeaseName,
@@ -52,8 +54,8 @@ fn describe_foreign_owner(lease: &Value, is_node: impl Fn(&str) -> bool) -> Opti
         return None;
     }
 
-    // If the field manager is missing, empty or "unknown", the holder decides: the Lease counts as kube-vip's if it is
-    // free or held by a Node. A named manager overrules the holder, since kubelet Leases are held by Nodes too.
+    // If there is no field manager, or any is empty or "unknown", the holder decides: the Lease counts as kube-vip's if
+    // it is free or held by a Node. Otherwise the holder proves nothing, since Nodes also hold kubelet Leases.
     let has_unnamed_manager = managers.is_empty() || managers.iter().copied().any(is_unnamed);
     if has_unnamed_manager && (holder.is_empty() || is_node(holder)) {
         return None;

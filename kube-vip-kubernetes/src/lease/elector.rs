@@ -93,23 +93,24 @@ struct LeaseProtocol {
     last_reload_error: Option<String>,
 }
 
-/// Starts campaigning for a Lease.
+/// Stands for election: spawns the task that campaigns for a Lease.
 pub fn stand(client: Client, settings: Settings, fence: Arc<dyn Fence>) -> Elector {
-    stand_observed(client, settings, fence, None)
+    stand_observed(client, settings, fence, /* observer */ None)
 }
 
-/// Like [`stand`], and shows each version of the Lease to `observer`.
+/// Stands for election: spawns the task that campaigns for a Lease, and shows each version of the Lease to `observer`.
 pub fn stand_observed(
     client: Client,
     settings: Settings,
     fence: Arc<dyn Fence>,
     observer: Option<Arc<dyn Observer>>,
 ) -> Elector {
-    stand_in_group(client, settings, fence, observer, None)
+    stand_in_group(client, settings, fence, observer, /* group */ None)
 }
 
-/// Stands for election: spawns the task that campaigns for a Lease. `observer` is shown each version of the Lease. The
-/// optional `group` is the agents that exchange messages. With it, ownership can also be kept and taken over while the
+/// Stands for election: spawns the task that campaigns for a Lease. `observer` is shown each version of the Lease.
+///
+/// With a `group`, the task exchanges messages with other agents. Ownership can then be kept and taken over while the
 /// API server is down.
 pub fn stand_in_group(
     client: Client,
@@ -121,6 +122,7 @@ pub fn stand_in_group(
     let membership = group.map(|group| group.join(LeaseId::of(&settings.lease)));
     Elector::start(|controls, state| async move {
         let lease_name = settings.lease.to_string();
+        // On shutdown, try to release the Lease for at most the renew deadline.
         let shutdown_grace = settings.timing.renew;
         let mut protocol = LeaseProtocol::new(client, settings, membership, fence.now());
         protocol.api.observer = observer;
@@ -158,6 +160,7 @@ impl Protocol for LeaseProtocol {
         actions
     }
 
+    /// Returns the deadline for the next step, as time since boot.
     fn wake(&self) -> Duration {
         match &self.machine {
             Machine::LeaseOnly(candidate) => candidate.wake(),
@@ -165,6 +168,7 @@ impl Protocol for LeaseProtocol {
         }
     }
 
+    /// Whether this host has finished leaving the election.
     fn is_out(&self) -> bool {
         match &self.machine {
             Machine::LeaseOnly(candidate) => candidate.is_out(),
@@ -186,14 +190,14 @@ impl Protocol for LeaseProtocol {
         }
     }
 
-    /// Returns a future that sends `request` to the API server, and yields whether it was a read, and its result. It is
-    /// never `None`, which the trait allows for a protocol without an endpoint.
+    /// Returns a future that sends `request` to the API server. The future yields whether the request was a read
+    /// (`Look`), and the result. This implementation always returns `Some`.
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
         let is_read = request == Request::Look;
         let response = self.api.send(request);
         let time_limit = self.settings.timing.request();
-        // Elections that share a watch also share a limit on concurrent requests. The timeout includes the wait for a
-        // permit.
+        // If this host competes for `many` Leases, their elections share a watch and a limit on concurrent requests.
+        // The timeout includes the wait for a permit.
         let shared_watch = self.settings.many.clone();
 
         Some(Box::pin(async move {
@@ -233,12 +237,13 @@ impl Protocol for LeaseProtocol {
         Event::Answered(answer)
     }
 
-    /// Converts the elector's settings into events: whether this host gives others a head start
-    /// (`Waits`, only when that changes), and whether it is eligible (`Fit`).
+    /// Converts the caller's inputs (`control`) into events for the state machine: this host's eligibility, and any
+    /// change in whether it gives other hosts a head start.
     fn on_control(&mut self, control: Control) -> Vec<Event> {
         let mut events = Vec::new();
-        if self.gives_others_head_start != control.waits() {
-            self.gives_others_head_start = control.waits();
+        let gives_others_head_start = control.waits();
+        if self.gives_others_head_start != gives_others_head_start {
+            self.gives_others_head_start = gives_others_head_start;
             events.push(Event::Waits(self.gives_others_head_start));
         }
         events.push(Event::Fit(control.is_eligible()));
@@ -250,8 +255,9 @@ impl Protocol for LeaseProtocol {
     async fn shorten(&mut self, epoch: u64, seconds: u32) -> bool {
         // Try twice, because a renewal that is still in flight causes one conflict.
         for _ in 0..2 {
-            let answer = self.send_directly(Request::Look).await;
-            let Answer::Is(ObservedLease { lease: Some((version, current)) }) = answer else {
+            let read = Request::Look;
+            let read_result = self.send_directly(read).await;
+            let Answer::Is(ObservedLease { lease: Some((version, current)) }) = read_result else {
                 return false;
             };
             if current.holder != self.settings.name || u64::from(current.transitions) != epoch {
@@ -259,7 +265,9 @@ impl Protocol for LeaseProtocol {
             }
 
             let record = current.shortened(seconds, wall_clock());
-            let answer = self.send_directly(Request::Write { over: Some(version), record }).await;
+            let expected_version = Some(version);
+            let write = Request::Write { over: expected_version, record };
+            let answer = self.send_directly(write).await;
             if matches!(answer, Answer::Written(_)) {
                 return true;
             }
@@ -297,7 +305,8 @@ impl Drop for LeaseProtocol {
 }
 
 impl LeaseProtocol {
-    /// Sends a request outside the state machine, without a timeout or the shared request limit. Errors are not logged.
+    /// Reads (`Look`) or writes the Lease outside the state machine, without a timeout or the shared request limit.
+    /// Errors are not logged.
     async fn send_directly(&mut self, request: Request) -> Answer {
         let is_read = request == Request::Look;
         let result = self.api.send(request).await;
@@ -354,9 +363,10 @@ impl LeaseProtocol {
         let seed = RandomState::new().build_hasher().finish();
         let changes = Box::pin(watch_lease(&settings).fuse());
         let mut candidate = Candidate::new(name, timing, fenced, seed);
+        // A host that competes for `many` Leases shares one watch among them.
         let shared_watch = settings.many.as_ref();
         if shared_watch.is_some_and(|shared_watch| shared_watch.delivers(&lease)) {
-            // Postpone the first read, because the watch is about to deliver the Lease.
+            // The watch will deliver the Lease's current state, so postpone the first read (`told_by`).
             let first_read_at = now + timing.retry;
             candidate = candidate.told_by(first_read_at);
         }
@@ -390,9 +400,8 @@ impl LeaseProtocol {
         let time_limit = timing.request();
         let reload = timeout(time_limit, async {
             let server = &self.settings.server;
-            // This reloads the client configuration, and sends no request.
-            let config = server.look().await.map_err(|error| error.to_string())?;
-            api::client(server, config, timing).map_err(|error| error::of_request(&error))
+            let reloaded_config = server.look().await.map_err(|error| error.to_string())?;
+            api::client(server, reloaded_config, timing).map_err(|error| error::of_request(&error))
         });
 
         let failure = match reload.await {

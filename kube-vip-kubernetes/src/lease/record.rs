@@ -46,32 +46,36 @@ impl Record {
         self.is_edit_of(before) && self.duration() < before.duration()
     }
 
-    /// The record that releases the Lease. client-go also sets `acquired` to `renewed`, which distinguishes its
-    /// releases from ours.
+    /// Builds the record that releases the Lease: no holder, and a duration of one second, as client-go writes it.
+    /// Unlike client-go, it leaves `acquired` unchanged, so that the two kinds of release can be told apart.
     pub(super) fn released(&self, renewed: i64) -> Self {
         Self { holder: String::new(), seconds: 1, renewed, ..self.clone() }
     }
 
-    /// The renewal after which others wait at most `seconds`.
-    pub(super) fn shortened(&self, seconds: u32, wall: i64) -> Self {
-        let renewed = next_renew_time(self.renewed, wall);
+    /// Returns this record renewed at `now_unix_micros`, with its duration capped at `seconds`.
+    pub(super) fn shortened(&self, seconds: u32, now_unix_micros: i64) -> Self {
+        let renewed = next_renew_time(self.renewed, now_unix_micros);
         Self { seconds: self.seconds.min(seconds), renewed, ..self.clone() }
     }
 
-    /// Whether its holder released it, as opposed to an edit or a release by client-go.
+    /// Whether the holder has released the Lease, as opposed to a manual edit or a release by client-go. A release
+    /// clears the holder, and sets the duration to one second.
     pub(crate) fn is_released_by_holder(&self) -> bool {
         self.holder.is_empty() && self.seconds == 1 && !self.is_released_by_client_go()
     }
 
-    /// Whether client-go released the Lease, possibly without holding it.
+    /// Whether client-go has released the Lease. Only its releases set `acquired` and `renewed` to the same time. Such
+    /// a release may come from a process that no longer held the Lease.
     pub(super) fn is_released_by_client_go(&self) -> bool {
         self.holder.is_empty() && self.acquired == self.renewed
     }
 }
 
-/// client-go compares records at one-second resolution, and would miss a renewal within the same second. So never
-/// write the same second twice, even if the clock jumps.
-pub(super) fn next_renew_time(last: i64, wall: i64) -> i64 {
+/// Returns the `renewTime` for the next write, in Unix microseconds: the current time, but in a later second than the
+/// last one.
+///
+/// client-go compares records at one-second resolution, and would miss a renewal within the same second.
+pub(super) fn next_renew_time(last_unix_micros: i64, now_unix_micros: i64) -> i64 {
     const SECOND: i64 = 1_000_000;
-    wall.max((last.div_euclid(SECOND) + 1) * SECOND)
+    now_unix_micros.max((last_unix_micros.div_euclid(SECOND) + 1) * SECOND)
 }

@@ -26,9 +26,12 @@ use crate::objects::Lease;
 /// The annotation on the first shard: the shard count, and the `leaseTransitions` that it is valid for.
 const COUNT_ANNOTATION: &str = "kube-vip.io/services-leases";
 
-/// The shard count annotation. It is valid for one term only, because Go kube-vip preserves annotations.
-pub(super) fn count_annotation(number: u32, record: &Record) -> (String, String) {
-    (COUNT_ANNOTATION.to_owned(), format!("{number} {}", record.transitions))
+/// Builds the annotation with the shard count, tagged with the Lease's `leaseTransitions`.
+///
+/// Go kube-vip does not shard, but preserves annotations when it takes the Lease over. That changes `leaseTransitions`,
+/// so the tag shows that the count is outdated.
+pub(super) fn count_annotation(shard_count: u32, record: &Record) -> (String, String) {
+    (COUNT_ANNOTATION.to_owned(), format!("{shard_count} {}", record.transitions))
 }
 
 /// The shard count recorded on the first shard; 1 if it is missing or outdated.
@@ -81,10 +84,10 @@ pub struct Shards {
 impl Shards {
     /// The name of the shard with this zero-based index.
     pub fn name(&self, index: u32) -> LeaseName {
-        let Self { first: LeaseName { namespace, name }, number } = self;
+        let Self { first: LeaseName { namespace, name }, number: shard_count } = self;
         let name = match index {
             0 => name.clone(),
-            _ => format!("{name}-{}-of-{number}", index + 1),
+            _ => format!("{name}-{}-of-{shard_count}", index + 1),
         };
         LeaseName { namespace: namespace.clone(), name }
     }
@@ -143,8 +146,9 @@ pub struct ShardCount {
 }
 
 impl ShardCount {
-    fn of(first: &Lease) -> Self {
-        Self { number: shard_count(first), holder: record_of(first).holder }
+    /// Reads the total number of shards, and the holder, from the Lease that is the first shard.
+    fn of(first_shard: &Lease) -> Self {
+        Self { number: shard_count(first_shard), holder: record_of(first_shard).holder }
     }
 }
 
@@ -196,7 +200,7 @@ impl ShardChecker {
         }
 
         let leases = api.list(&ListParams::default()).await?.items;
-        let (conflict, expired) = self.evaluate(&leases, Instant::now());
+        let (conflict, expired) = self.find_differing_shards(&leases, Instant::now());
 
         for mut lease in expired {
             // Release the expired Lease, so that no host waits for it again. If that fails because it was renewed after
@@ -209,9 +213,14 @@ impl ShardChecker {
     }
 
     /// Finds the Leases that were written with a different shard count than this host's. Returns a description of the
-    /// first one that is in use, and the list of those that have expired. To detect expiry, it remembers from call to
-    /// call since when each record has been unchanged.
-    fn evaluate(&mut self, leases: &[Lease], now: Instant) -> (Option<String>, Vec<Lease>) {
+    /// first one that is in use, and the list of those that have expired.
+    ///
+    /// A Lease has expired if repeated calls have seen the same record for its whole duration.
+    fn find_differing_shards(
+        &mut self,
+        leases: &[Lease],
+        now: Instant,
+    ) -> (Option<String>, Vec<Lease>) {
         let mut conflict = None;
         let mut expired = Vec::new();
         let mut previously_seen = std::mem::take(&mut self.differing_shards);
@@ -282,7 +291,7 @@ mod tests {
 
     fn judged(number: u32, leases: &[Lease]) -> Option<String> {
         let mut inspector = ShardChecker::new(shards(number), Access::default(), Duration::ZERO);
-        inspector.evaluate(leases, Instant::now()).0
+        inspector.find_differing_shards(leases, Instant::now()).0
     }
 
     #[test]
@@ -335,11 +344,14 @@ mod tests {
         let mut inspector = ShardChecker::new(shards(1), Access::default(), Duration::ZERO);
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let held = [lease("lock-2-of-3", "n2", 0, None)];
-        assert!(inspector.evaluate(&held, now).0.is_some());
-        assert!(inspector.evaluate(&held, now + 14 * second).0.is_some());
+        assert!(inspector.find_differing_shards(&held, now).0.is_some());
+        assert!(inspector.find_differing_shards(&held, now + 14 * second).0.is_some());
         let renewed = [lease("lock-2-of-3", "n2", 1, None)];
-        assert!(inspector.evaluate(&renewed, now + 15 * second).0.is_some(), "it was renewed");
-        let (found, over) = inspector.evaluate(&renewed, now + 30 * second);
+        assert!(
+            inspector.find_differing_shards(&renewed, now + 15 * second).0.is_some(),
+            "it was renewed"
+        );
+        let (found, over) = inspector.find_differing_shards(&renewed, now + 30 * second);
         assert_eq!((found, over.len()), (None, 1));
     }
 }

@@ -34,8 +34,7 @@ impl SharedGroup {
     /// and the group's I/O task if that has new or earlier work.
     pub fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
         let State { group, elections } = &mut *self.lock();
-        // `wake` returns when the I/O task has to run next.
-        let previous_deadline = group.wake();
+        let previous_io_deadline = group.wake();
         let result = access(group);
 
         for lease in group.take_changed() {
@@ -45,13 +44,15 @@ impl SharedGroup {
         }
 
         let has_new_probe_targets = std::mem::take(&mut group.has_new_probe_targets);
-        if has_new_probe_targets || group.wake() < previous_deadline {
+        let io_deadline = group.wake();
+        if has_new_probe_targets || io_deadline < previous_io_deadline {
             self.0.io_task_wakeup.notify_one();
         }
         result
     }
 
-    /// Waits until [`Group::wake`] has moved forward, or this host has other nodes to monitor. Cancel safe.
+    /// Waits until the group's next deadline (see [`Group::wake`]) has become earlier, or this host has other nodes to
+    /// monitor. Cancel safe.
     pub async fn rescheduled(&self) {
         self.0.io_task_wakeup.notified().await;
     }
@@ -77,7 +78,10 @@ pub(super) struct Membership {
 }
 
 impl Membership {
-    /// Gives an election that has been replaced a group of its own, in which it can only finish its release.
+    /// Runs `access` on the shared group.
+    ///
+    /// If a newer election for the same Lease has replaced this one, `access` gets an empty group instead. The old
+    /// election can then only finish its release.
     pub(super) fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
         let is_current = self.is_current(&self.shared.lock());
         if is_current { self.shared.with(access) } else { access(&mut Group::new(String::new())) }
@@ -88,8 +92,13 @@ impl Membership {
         self.changed.notified().await;
     }
 
+    /// Whether no newer election for the same Lease has replaced this one. Each election registers a notifier of its
+    /// own, so the notifier's address identifies it.
     fn is_current(&self, state: &State) -> bool {
-        state.elections.get(&self.lease).is_some_and(|changed| Arc::ptr_eq(changed, &self.changed))
+        state
+            .elections
+            .get(&self.lease)
+            .is_some_and(|registered_notifier| Arc::ptr_eq(registered_notifier, &self.changed))
     }
 }
 

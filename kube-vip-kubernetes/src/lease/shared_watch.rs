@@ -149,11 +149,13 @@ impl Subscriptions {
         follower
     }
 
-    /// Whether the watch delivers the Lease's current state. Only subscribed Leases are cached, so this is false for
-    /// one first subscribed after the initial list, such as a new Service's.
+    /// Whether the watch delivers the Lease's current state to a subscriber.
     fn delivers(&self, name: &str) -> bool {
         let leases = self.lock();
-        !leases.listed || leases.latest.get(name).is_some_and(|latest| latest.borrow().is_some())
+        // A list that is still running reports on every subscribed Lease. After it, only cached Leases are delivered,
+        // and a new subscription, such as a new Service's, has nothing cached.
+        let is_list_pending = !leases.listed;
+        is_list_pending || leases.latest.get(name).is_some_and(|latest| latest.borrow().is_some())
     }
 
     /// Passes an event of the namespace's watch on to the subscribers of its Lease. While the watcher lists all Leases,

@@ -45,7 +45,7 @@ impl Snapshot {
     /// Extracts the election record, a short UID and kube-vip's annotations from a Lease.
     pub(crate) fn of(lease: &Lease) -> Self {
         let record = lease.spec.as_ref().map(api::record).unwrap_or_default();
-        let age = Timestamp::now().as_microsecond().saturating_sub(record.renewed);
+        let micros_since_renewal = Timestamp::now().as_microsecond().saturating_sub(record.renewed);
         let uid = lease.metadata.uid.as_deref().unwrap_or_default();
         // The control plane's addresses that have passed conflict detection.
         let verified = lease.annotations().get(VERIFIED).map_or("", String::as_str);
@@ -53,8 +53,9 @@ impl Snapshot {
         Self {
             // Eight hexadecimal digits suffice to tell this Lease from a deleted one of the same name.
             uid: uid.chars().take(8).collect(),
-            age: Duration::from_micros(age.try_into().unwrap_or(0)),
-            // Current agents repeat `renewTime` in this annotation; older ones leave it unchanged.
+            age: Duration::from_micros(micros_since_renewal.try_into().unwrap_or(0)),
+            // Current agents copy `renewTime` into this annotation with every write. So if the two differ, the last
+            // writer was a legacy agent, which updates only `renewTime`.
             is_legacy: lease.annotations().get(WRITTEN_AT) != Some(&record.renewed.to_string()),
             verified: verified.split(',').filter_map(|address| address.parse().ok()).collect(),
             record,
@@ -62,8 +63,10 @@ impl Snapshot {
     }
 }
 
-/// The annotations to write along with `record`: a copy of its renewal time, which tells this
-/// agent's writes from those of older ones, and any addresses that have passed conflict detection.
+/// The annotations to write along with `record`: any addresses that have passed conflict detection, and a copy of
+/// `renewTime`.
+///
+/// Legacy agents do not update that copy, so readers can recognise their writes by the mismatch.
 pub(super) fn annotations(
     observer: &dyn Observer,
     record: &Record,

@@ -95,6 +95,7 @@ impl RegistryApi {
         if !matches!(failure.code(), Some(FORBIDDEN | NOT_FOUND | CONFLICT)) {
             debug!(error = failure.text, "address registry request failed");
             if failure.retry_after.is_none() {
+                // This drops the client. Its next use creates a new one.
                 self.server.renew();
             }
         }
@@ -226,26 +227,27 @@ impl Api for RegistryApi {
     /// the fallback.
     async fn read_leases(&mut self, names: &BTreeSet<LeaseName>) -> Leases {
         let mut leases = Leases::new();
-        let names = Vec::from_iter(names);
+        let sorted_names = Vec::from_iter(names);
         let Ok(client) = self.client().await else { return leases };
 
-        let in_large_namespaces =
-            by_namespace(&names).filter(|names| names.len() > MAX_GETS_PER_NAMESPACE);
-        let in_large_namespaces: Vec<&LeaseName> = in_large_namespaces.flatten().copied().collect();
+        let large_groups =
+            by_namespace(&sorted_names).filter(|group| group.len() > MAX_GETS_PER_NAMESPACE);
+        let in_large_namespaces: Vec<&LeaseName> = large_groups.flatten().copied().collect();
         self.list_leases(&client, &in_large_namespaces, &mut leases).await;
 
         // Get the others one by one. That includes a few Leases of each namespace whose list has failed, so that
         // the caller still makes progress.
         let mut unread: Vec<&LeaseName> = Vec::new();
-        for in_namespace in by_namespace(&names) {
+        for in_namespace in by_namespace(&sorted_names) {
+            // A successful list stores all of a namespace's names, so testing the first is enough.
             let is_listed = leases.contains_key(in_namespace[0]);
             if !is_listed {
                 unread.extend(in_namespace.iter().copied().take(MAX_GETS_PER_NAMESPACE));
             }
         }
 
-        let forbidden = self.get_leases(&client, &unread, &mut leases).await;
-        self.list_leases(&client, &forbidden, &mut leases).await;
+        let forbidden_to_get = self.get_leases(&client, &unread, &mut leases).await;
+        self.list_leases(&client, &forbidden_to_get, &mut leases).await;
         leases
     }
 }
@@ -287,7 +289,8 @@ fn request_builder(namespace: &str) -> kube::core::Request {
     kube::core::Request::new(Lease::url_path(&(), Some(namespace)))
 }
 
-/// The request that lists these Leases, which are in one namespace.
+/// Builds the request that lists these Leases, which are in one namespace. A single Lease is selected by name; for
+/// several, the whole namespace is listed.
 fn list_request(names: &[&LeaseName]) -> BuiltRequest {
     let mut params = ListParams::default();
     if let [only] = names {

@@ -38,18 +38,20 @@ pub trait Legacy {
         addresses: &BTreeSet<IpAddr>,
     ) -> impl Future<Output = BTreeMap<IpAddr, String>>;
 
-    /// The addresses that this node has taken over from a silent host, and that another host answers for again, with
-    /// its MAC address. Called in every round, so it must not wait.
+    /// Returns the addresses that this node took over from a silent host, and for which another host answers again.
+    /// Each comes with that host's MAC address. Every [`Claimer::round`] calls this, so it must not block.
     fn returned(&mut self, _is_granted: impl Fn(&IpAddr) -> bool) -> BTreeMap<IpAddr, String> {
         BTreeMap::new()
     }
 
-    /// Whether a Lease that one of them has released may be about to pass to another.
+    /// Whether legacy agents may be standing by. A Lease that one legacy agent has released could then soon pass to
+    /// another.
     fn may_have_standbys(&self) -> bool {
         true
     }
 
-    /// Whether another agent may still answer under a Lease of this duration without renewing it.
+    /// Whether another agent has lost the API server, and may still serve this Lease's addresses without renewing it.
+    /// `_duration` is the lease duration.
     fn is_kept(&self, _lease: &LeaseName, _duration: Duration) -> bool {
         false
     }
@@ -97,7 +99,7 @@ const FORBIDDEN_RETRY: Duration = Duration::from_secs(10);
 pub struct Claimer<K, A, L> {
     ownership: Shared<K>,
     api: A,
-    legacy: L,
+    legacy_detector: L,
     claimant: String,
     timing: Timing,
     expiry: Expiry,
@@ -108,19 +110,25 @@ pub struct Claimer<K, A, L> {
     /// A write may still be in flight, and only a newer one invalidates it.
     is_write_uncertain: bool,
     is_registry_full: bool,
-    forbidden: Option<(String, Duration)>,
+    last_denial: Option<(String, Duration)>,
     obstacle: Option<String>,
 }
 
 impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     /// Creates the writer of this node's entries in the address registry. `claimant` identifies
-    /// this agent there across restarts. `legacy` detects agents that do not use the registry, such
+    /// this agent there across restarts. `legacy_detector` detects agents that do not use the registry, such
     /// as Go kube-vip.
-    pub fn new(ownership: Shared<K>, api: A, legacy: L, claimant: &str, timing: Timing) -> Self {
+    pub fn new(
+        ownership: Shared<K>,
+        api: A,
+        legacy_detector: L,
+        claimant: &str,
+        timing: Timing,
+    ) -> Self {
         Self {
             ownership,
             api,
-            legacy,
+            legacy_detector,
             claimant: single_line_name(claimant),
             timing,
             expiry: Expiry::default(),
@@ -129,7 +137,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             is_write_uncertain: false,
             is_registry_full: false,
             // The last RBAC or admission denial, with its time.
-            forbidden: None,
+            last_denial: None,
             // The message for the operator about an address that cannot be recorded.
             obstacle: None,
         }
@@ -142,7 +150,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             return Some(obstacle.clone());
         }
 
-        let (error, _) = self.forbidden.as_ref()?;
+        let (error, _) = self.last_denial.as_ref()?;
         Some(format!(
             "failed to record addresses in Lease {REGISTRY}: {error}; before changing the election mode, \
              apply `kube-vip manifest rbac` and exempt this Lease from admission policies"
@@ -153,11 +161,13 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     /// answers for them. The outcome tells the caller how soon to try again. Sends no request while everything is
     /// recorded.
     pub async fn round(&mut self) -> Outcome {
-        // The steps below set `obstacle` to a message if something keeps an address from being recorded.
+        // The steps below set `self.obstacle` to a message if something keeps an address from being recorded.
         self.obstacle = None;
+        // A host that had fallen silent may be back, and answer for addresses that this node has taken over.
         self.yield_to_returned_hosts();
         let has_work = self.refresh_and_find_work();
         if !has_work {
+            // An address that is still unrecorded has to wait for another Lease, so try again after a backoff.
             return if self.has_unrecorded_addresses() { Outcome::Blocked } else { Outcome::Idle };
         }
 
@@ -170,8 +180,9 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             }
         };
 
-        // New addresses are recorded in the next round, unless a host outside the registry uses them.
-        let has_free_address = self.find_free_addresses(&unchecked_addresses).await;
+        // Probe whether a host outside the registry uses the new addresses. The next round records the free ones, so it
+        // is due at once unless there are none and something is in the way.
+        let has_free_address = self.check_new_addresses(&unchecked_addresses).await;
         if has_free_address || self.obstacle.is_none() {
             Outcome::Progress
         } else {
@@ -187,7 +198,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Handles a failed update of the address registry. If addresses are waiting for it, the error is reported in
-    /// `obstacle`, except for a conflict with another node's write.
+    /// `self.obstacle`, except for a conflict with another node's write.
     fn handle_registry_error(&mut self, error: &ApiError) {
         // The registry's content is unknown, so the next round must read it again.
         self.ownership.lock().is_registry_outdated = true;
@@ -201,12 +212,12 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         self.ownership.lock().unrecorded_addresses().next().is_some()
     }
 
-    /// Gives addresses back to a host that had fallen silent, and answers for them again. They are remembered in
-    /// `yielded`, so that this node probes the link before it claims them again.
+    /// Stops serving the addresses for which a formerly silent host answers again. They are remembered in `yielded`, so
+    /// that this node probes the link before it claims them again.
     fn yield_to_returned_hosts(&mut self) {
         let grants = self.ownership.lock().grants().clone();
-        // `legacy` detects hosts that answer for an address without recording it in the registry.
-        let returned = self.legacy.returned(|address| grants.contains_key(address));
+        let is_served_here = |address: &IpAddr| grants.contains_key(address);
+        let answered_elsewhere = self.legacy_detector.returned(is_served_here);
 
         let mut ownership = self.ownership.lock();
         // Forget the addresses that this node has regained, or that no Service uses any more.
@@ -214,7 +225,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             !grants.contains_key(address) && ownership.assignments().contains_key(address)
         });
 
-        for (address, mac) in returned {
+        for (address, mac) in answered_elsewhere {
             warn!(%address, %mac, "releasing the VIP, because another host answers for it again");
             if let Err(error) = ownership.revoke(&address) {
                 error!(%address, %error, "failed to update the fence");
@@ -224,9 +235,10 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Stops answering for the addresses that this node has lost, and returns whether the address registry must be read
-    /// and updated. Reports in `obstacle` if an address is left to an agent that does not use the registry.
+    /// and updated. Sets `self.obstacle` if an address is left to an agent that does not use the registry.
     fn refresh_and_find_work(&mut self) -> bool {
         let mut ownership = self.ownership.lock();
+        // This withdraws the lost addresses from the kernel.
         ownership.refresh();
 
         self.obstacle = describe_address_left_to_legacy_agent(&ownership);
@@ -236,7 +248,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             return true;
         }
 
-        // The registry lacks an address. This node may answer for it already, if it has acquired its Lease anew.
+        // An address needs a new entry if this node may claim it, or already serves it under a Lease that it has
+        // reacquired.
         let has_recordable_address = ownership.unrecorded_addresses().any(|address| {
             ownership.grants().contains_key(address) || ownership.is_claimable(address)
         });
@@ -245,7 +258,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
 
         // A request that was denied is retried periodically.
-        let Some((_, forbidden_at)) = &self.forbidden else { return false };
+        let Some((_, forbidden_at)) = &self.last_denial else { return false };
         *forbidden_at + FORBIDDEN_RETRY <= ownership.now()
     }
 
@@ -256,11 +269,11 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     /// not use the registry, such as Go kube-vip.
     async fn update_registry(&mut self) -> Result<BTreeSet<IpAddr>, ApiError> {
         let response = self.api.read_registry().await;
-        let mut registry = Registry::parse(&self.tolerate_forbidden(response)?);
+        let mut registry = Registry::parse(&self.tolerate_denial(response)?);
         let recorded_entries = self.own_entries(&registry);
 
-        // Collect the claims after the read: holding a Lease now proves that every other holder
-        // that the registry lists for it has stopped.
+        // Collect the claims only after the read. If this node holds a Lease now, any other holder in the text just
+        // read is an earlier one, and has stopped.
         let (mut claims, grants) = {
             let mut ownership = self.ownership.lock();
             ownership.refresh();
@@ -270,7 +283,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
         // Free the entries whose owners are gone, and reduce the claims to the addresses that this node may have.
         self.release_ended_entries(&mut registry, &claims).await;
-        self.forbid_inheriting_yielded(&mut registry);
+        self.drop_yielded_from_released_entries(&mut registry);
         self.drop_taken_addresses(&registry, &mut claims);
         let new_addresses = self.drop_unchecked_addresses(&registry, &grants, &mut claims);
         // Build the new text of the registry, and write it if necessary.
@@ -279,9 +292,11 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         if self.must_write(&claims, recorded_entries) {
             self.write_registry(new_text).await?;
         } else {
-            self.forbidden = None;
+            // No write is needed, so an earlier denial no longer matters.
+            self.last_denial = None;
         }
 
+        // A check for other owners counts for one update only.
         self.found_free_at.clear();
         self.grant(&claims);
         Ok(new_addresses.unchecked)
@@ -302,17 +317,21 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Replaces the address registry with `text`, and notes whether the outcome is unknown. A denial by RBAC or
-    /// admission control counts as success.
+    /// admission control counts as success, because the permissions of earlier releases do not cover the registry.
     async fn write_registry(&mut self, text: String) -> Result<(), ApiError> {
         let result = self.api.write_registry(text).await;
         self.is_write_uncertain = matches!(result, Err(ApiError::Failed(_)));
-        self.forbidden = None;
-        self.tolerate_forbidden(result)
+        // `tolerate_denial` sets this again if this write was denied too.
+        self.last_denial = None;
+        self.tolerate_denial(result)
     }
 
-    /// Removes the addresses that were given back to another host from the registry's released
-    /// entries. Otherwise this node could inherit them from there without probing for that host.
-    fn forbid_inheriting_yielded(&self, registry: &mut Registry) {
+    /// Removes the `yielded` addresses, which this node has given back to another host, from the registry's released
+    /// entries.
+    ///
+    /// A Lease's next holder serves the addresses in such an entry without probing the link. This node would thus take
+    /// them back unchecked.
+    fn drop_yielded_from_released_entries(&self, registry: &mut Registry) {
         for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_none()) {
             entry.addresses.retain(|address| !self.yielded.contains(address));
         }
@@ -360,7 +379,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Returns the text of the address registry with `claims` added. If the `new` addresses would
-    /// make it too long, they are removed from `claims`, and the problem is reported in `obstacle`.
+    /// make it too long, they are removed from `claims`, and the problem is reported in `self.obstacle`.
     fn fit_into_registry(
         &mut self,
         registry: &Registry,
@@ -387,12 +406,9 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     ///
     /// The RBAC rules of earlier releases do not cover the registry, and changing only the image
     /// must keep working. The same goes for admission policies that allow only known Leases.
-    fn tolerate_forbidden<T: Default>(
-        &mut self,
-        result: Result<T, ApiError>,
-    ) -> Result<T, ApiError> {
+    fn tolerate_denial<T: Default>(&mut self, result: Result<T, ApiError>) -> Result<T, ApiError> {
         let Err(ApiError::Forbidden(error)) = result else { return result };
-        self.forbidden = Some((error, self.now()));
+        self.last_denial = Some((error, self.now()));
         Ok(T::default())
     }
 
@@ -425,21 +441,21 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     /// its Lease. An entry stays if its Lease could not be read.
     async fn release_if_lease_lost(&mut self, entries: Vec<&mut Entry>) {
         let names = entries.iter().map(|entry| entry.lease.clone()).collect();
+        // `read_period` lasts from before the request until after the response.
         let (leases, read_period) = self.read_leases(names).await;
 
         for entry in entries {
             let Some(lease) = leases.get(&entry.lease) else { continue };
             let has_ended = self.expiry.has_ended(entry, lease.as_ref(), &read_period);
-            // An agent without the API server cannot renew its Lease, but may still answer for the addresses
-            // (`is_kept`).
-            if has_ended && !self.legacy.is_kept(&entry.lease, self.timing.lease) {
+            // An agent without the API server cannot renew its Lease, but may still be keeping the addresses.
+            if has_ended && !self.legacy_detector.is_kept(&entry.lease, self.timing.lease) {
                 entry.claimant = None;
             }
         }
     }
 
     /// Removes the addresses from `claims` that another node still claims in the address registry. The first of them is
-    /// reported in `obstacle`, unless that is set already.
+    /// reported in `self.obstacle`, unless that is set already.
     fn drop_taken_addresses(&mut self, registry: &Registry, claims: &mut [Claim]) {
         let wanted = claimed_addresses(claims);
         let mut taken = BTreeSet::new();
@@ -498,22 +514,21 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Checks whether new `addresses` are in use by a host that does not record them in the address registry, such as
-    /// Go kube-vip: first by its Leases, and then by probing the link. Returns whether any is free and the registry has
-    /// room.
+    /// Go kube-vip: first by its Leases, and then by probing the link.
     ///
-    /// The free ones are remembered in `found_free_at`. The first one in use is reported in `obstacle`, unless that is
-    /// set already.
-    async fn find_free_addresses(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
+    /// Stores the free ones in `self.found_free_at`, and describes a used one in `self.obstacle`. Returns whether an
+    /// address can be recorded next: one must be free, and the registry must have room.
+    async fn check_new_addresses(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
         if addresses.is_empty() {
             return false;
         }
 
-        let mut free = self.without_legacy_lease(addresses).await;
+        let mut free = self.addresses_without_legacy_lease(addresses).await;
         if free.is_empty() {
             return false;
         }
 
-        for (address, mac) in self.legacy.probe(&free).await {
+        for (address, mac) in self.legacy_detector.probe(&free).await {
             free.remove(&address);
             self.obstacle.get_or_insert_with(|| {
                 format!(
@@ -527,11 +542,14 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         !free.is_empty() && !self.is_registry_full
     }
 
-    /// Reads the Leases under which a legacy agent, such as Go kube-vip, would serve `addresses`, and returns the
-    /// addresses whose Leases are all unused. The first address that is left out is reported in `obstacle`, unless that
-    /// is set already.
-    async fn without_legacy_lease(&mut self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-        let legacy_leases = self.legacy.leases(addresses);
+    /// Returns those `addresses` that no legacy agent, such as Go kube-vip, may be serving. It reads the Leases that
+    /// such an agent would hold for them. If `self.obstacle` is empty, it is set to describe the first address that is
+    /// left out.
+    async fn addresses_without_legacy_lease(
+        &mut self,
+        addresses: &BTreeSet<IpAddr>,
+    ) -> BTreeSet<IpAddr> {
+        let legacy_leases = self.legacy_detector.leases(addresses);
         let names = legacy_leases.iter().map(|(_, name)| name.clone()).collect();
         // `read_period` lasts from before the request until after the response. It is needed to judge expiry.
         let (leases, read_period) = self.read_leases(names).await;
@@ -562,7 +580,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         let lease = lease.as_ref()?;
 
         // A released Lease is harmless if no legacy agent is standing by to take it.
-        let is_abandoned = lease.record.holder.is_empty() && !self.legacy.may_have_standbys();
+        let is_abandoned =
+            lease.record.holder.is_empty() && !self.legacy_detector.may_have_standbys();
         if is_abandoned || !self.expiry.is_in_legacy_use(name, lease, &self.timing, read_period) {
             return None;
         }
@@ -590,7 +609,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 /// registry holds the Lease of another Service at that address.
 fn describe_address_left_to_legacy_agent<K: Kernel>(ownership: &Ownership<K>) -> Option<String> {
     for address in ownership.unrecorded_addresses() {
-        if let Some(lease) = ownership.legacy_companion(address) {
+        if let Some(lease) = ownership.legacy_held_lease_at(address) {
             return Some(format!(
                 "{address} is left to the older agent that holds Lease {lease} of a Service at the same address"
             ));
@@ -609,11 +628,13 @@ fn remove_addresses(claims: &mut [Claim], unwanted: &BTreeSet<IpAddr>) {
     }
 }
 
-/// Whether the registry's `entry` was written by the direct predecessor of `claim`, as in an
-/// ordinary failover: for the same Lease object, and in the same or the previous epoch
-/// (`leaseTransitions`).
+/// Whether `claim` may take over the addresses of the registry's `entry` without probing for other owners, as in an
+/// ordinary failover.
+///
+/// The Lease's entries must be known to be recent (`may_inherit_addresses`). The entry must also be for the same Lease
+/// object, and from the same or the previous epoch (`leaseTransitions`).
 pub(super) fn is_from_predecessor(entry: &Entry, claim: &Claim) -> bool {
-    claim.may_inherit
+    claim.may_inherit_addresses
         && entry.uid == claim.tenure.uid
         && entry.lease == claim.lease
         && claim.tenure.term.epoch.wrapping_sub(entry.epoch) <= 1

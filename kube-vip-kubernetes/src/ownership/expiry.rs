@@ -23,11 +23,11 @@ struct Observation {
 }
 
 impl Expiry {
-    /// Whether the node that wrote the registry's `entry` has lost its Lease: the Lease has changed
-    /// hands, been released, or gone unrenewed for its duration.
+    /// Records a read of `lease`, and returns whether the node that wrote the registry's `entry` has lost that Lease.
+    /// It has if the Lease has changed hands, been released, or gone unrenewed for its duration.
     ///
-    /// `read_period` spans the request that returned `lease`, which must have been sent after the entry
-    /// was read.
+    /// `read_period` spans the request for `lease`. The caller must send that request after reading the entry, or the
+    /// Lease could be older than the entry.
     pub(super) fn has_ended(
         &mut self,
         entry: &Entry,
@@ -41,12 +41,13 @@ impl Expiry {
         let is_superseded = record.is_some_and(|record| {
             u64::from(record.transitions) != entry.epoch || record.is_released_by_holder()
         });
-        is_superseded || idle >= Duration::from_secs(entry.seconds).min(Timing::LONGEST)
+        let lease_duration = Duration::from_secs(entry.seconds).min(Timing::LONGEST);
+        is_superseded || idle >= lease_duration
     }
 
-    /// Whether a legacy agent (Go kube-vip, or a release without the address registry) holds
-    /// `lease`, or has released it so recently that another one may be about to take it. `read_period`
-    /// spans the request that returned `lease`.
+    /// Records a read of `lease`, and returns whether a legacy agent (Go kube-vip, or a release without the address
+    /// registry) uses it. That includes a release so recent that another one may be about to take it. `read_period`
+    /// spans the request for `lease`.
     pub(super) fn is_in_legacy_use(
         &mut self,
         name: &LeaseName,
@@ -56,19 +57,23 @@ impl Expiry {
     ) -> bool {
         let is_released = lease.record.holder.is_empty();
 
-        // Ignore old Leases: Go kube-vip never deletes them, and they must not delay every start.
+        // Ignore Leases whose own timestamp is old: Go kube-vip never deletes them, and they must not delay every
+        // start. `LONGEST` is the longest valid lease duration.
         let max_age = if is_released { MAX_RELEASE_AGE } else { Timing::LONGEST };
         if !lease.is_legacy || lease.age > max_age {
             return false;
         }
 
         let holders_term = if is_released { Duration::ZERO } else { lease.record.duration() };
-        let idle = self.track_idle_time(name, &lease.uid, Some(&lease.record), read_period);
-        // A standby needs time to notice a free Lease, because client-go polls only every 2.2 retry periods at worst.
+        let seen_unchanged_for =
+            self.track_idle_time(name, &lease.uid, Some(&lease.record), read_period);
+        // A standby needs time to notice a free Lease. client-go's polls are up to 2.2 retry periods apart, which is
+        // rounded up.
         let takeover_time = 3 * timing.retry;
-        idle < holders_term + takeover_time
+        seen_unchanged_for < holders_term + takeover_time
     }
 
+    /// Forgets the Leases that have not been read for `Timing::LONGEST`, the longest valid lease duration.
     pub(super) fn prune(&mut self, now: Duration) {
         self.observations.retain(|_, observation| now < observation.last_read + Timing::LONGEST);
     }

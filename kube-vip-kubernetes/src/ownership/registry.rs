@@ -47,8 +47,10 @@ impl Registry {
     pub(super) fn parse(text: &str) -> Self {
         let revision =
             text.lines().find_map(|line| line.trim().strip_prefix("revision ")?.parse().ok());
-        let mut max_addresses = MAX_ADDRESSES;
-        let entries = text.lines().filter_map(|line| Entry::parse(line.trim(), &mut max_addresses));
+        // All lines share this budget, and each uses up part of it.
+        let mut address_budget = MAX_ADDRESSES;
+        let entries =
+            text.lines().filter_map(|line| Entry::parse(line.trim(), &mut address_budget));
         Self { revision: revision.unwrap_or(0), entries: entries.collect() }
     }
 
@@ -56,9 +58,10 @@ impl Registry {
     /// if there is any, and then the highest epoch. Parses no other Lease's line.
     pub(super) fn latest_entry(text: &str, lease: &LeaseName) -> Option<Entry> {
         let prefix = format!("{lease} ");
-        let mut max_addresses = MAX_ADDRESSES;
+        // All lines share this budget, and each uses up part of it.
+        let mut address_budget = MAX_ADDRESSES;
         let lines = text.lines().map(str::trim).filter(|line| line.starts_with(&prefix));
-        let entries = lines.filter_map(|line| Entry::parse(line, &mut max_addresses));
+        let entries = lines.filter_map(|line| Entry::parse(line, &mut address_budget));
         entries.max_by_key(|entry| (entry.claimant.is_some(), entry.epoch))
     }
 }
@@ -95,17 +98,22 @@ pub(super) fn single_line_name(claimant: &str) -> String {
 }
 
 impl Entry {
-    /// Parses a registry line `LEASE UID EPOCH SECONDS ADDRESSES [CLAIMANT]`; `None` if it is invalid. It may have at
-    /// most `max_addresses` addresses, and their number is subtracted from that.
-    fn parse(line: &str, max_addresses: &mut usize) -> Option<Self> {
+    /// Parses a registry line `LEASE UID EPOCH SECONDS ADDRESSES [CLAIMANT]`; `None` if it is invalid. Each address is
+    /// deducted from `address_budget`, and a line that exceeds it is invalid.
+    fn parse(line: &str, address_budget: &mut usize) -> Option<Self> {
         let mut fields = line.splitn(6, ' ');
         Some(Self {
             // There is no default namespace, so the name must include one.
-            lease: LeaseName::new(fields.next()?, None, "").ok()?,
+            lease: LeaseName::new(
+                fields.next()?,
+                /* pod_namespace */ None,
+                /* default */ "",
+            )
+            .ok()?,
             uid: fields.next()?.to_owned(),
             epoch: fields.next()?.parse().ok()?,
             seconds: fields.next()?.parse().ok()?,
-            addresses: address_list::decode(fields.next()?, max_addresses)?,
+            addresses: address_list::decode(fields.next()?, address_budget)?,
             claimant: fields.next().map(str::to_owned),
         })
     }

@@ -25,10 +25,11 @@ pub trait Kernel {
     /// The previous term still applies.
     fn offer(&mut self, address: &IpAddr, term: Term) -> io::Result<()>;
 
-    /// Like [`Self::offer`], for all addresses of a Lease.
+    /// Lets this node answer for each address until its term ends. Tries all of them, and returns the first error.
     ///
     /// # Errors
-    /// The previous term still applies to some.
+    ///
+    /// Some addresses have kept their previous deadline.
     fn offer_all(&mut self, terms: &[(IpAddr, Term)]) -> io::Result<()> {
         terms.iter().map(|(address, term)| self.offer(address, *term)).fold(Ok(()), Result::and)
     }
@@ -39,10 +40,11 @@ pub trait Kernel {
     /// The previous term still applies.
     fn withdraw(&mut self, address: &IpAddr) -> io::Result<()>;
 
-    /// Like [`Self::withdraw`], for all addresses of a Lease.
+    /// Stops this node from answering for these addresses. Tries all of them, and returns the first error.
     ///
     /// # Errors
-    /// The previous term still applies to some.
+    ///
+    /// The node still answers for some addresses, until their previous deadline.
     fn withdraw_all(&mut self, addresses: &[IpAddr]) -> io::Result<()> {
         addresses.iter().map(|address| self.withdraw(address)).fold(Ok(()), Result::and)
     }
@@ -75,36 +77,38 @@ pub(super) struct Claim {
     pub(super) tenure: Tenure,
     /// The registry already names this tenure.
     pub(super) is_recorded: bool,
-    pub(super) may_inherit: bool,
+    pub(super) may_inherit_addresses: bool,
     pub(super) addresses: BTreeSet<IpAddr>,
 }
 
 #[derive(Default)]
 struct LeaseState {
     assigned: CowSet<IpAddr>,
-    granted: CowSet<IpAddr>,
+    served: CowSet<IpAddr>,
     tenure: Option<Tenure>,
-    /// The tenure under which `granted` is recorded. After a Lease is recreated, it runs out unless replaced.
-    recorded_tenure: Option<Tenure>,
+    /// The tenure under which `served` is recorded. After a Lease is recreated, it runs out unless replaced.
+    tenure_in_registry: Option<Tenure>,
     other_holder: Holder,
     /// The node that the Lease's record names.
     holder_name: String,
     renewed: Option<i64>,
     /// This node may inherit addresses from the registry's entries for the Lease, because this process has used the
     /// Lease or seen a peer write it. Otherwise the entries may predate a rollback.
-    may_inherit: bool,
+    may_inherit_addresses: bool,
     /// The last term was not backed by the Lease's record.
-    is_kept: bool,
+    is_unrenewed: bool,
 }
 
 impl LeaseState {
+    /// Whether the address registry names this node's current period as the Lease's holder (its tenure). Also true if
+    /// there is neither a current nor a recorded one.
     fn is_recorded(&self) -> bool {
         self.tenure.as_ref().map(|tenure| tenure.id)
-            == self.recorded_tenure.as_ref().map(|tenure| tenure.id)
+            == self.tenure_in_registry.as_ref().map(|tenure| tenure.id)
     }
 
-    fn is_used(&self) -> bool {
-        !self.assigned.is_empty() || !self.granted.is_empty()
+    fn has_addresses(&self) -> bool {
+        !self.assigned.is_empty() || !self.served.is_empty()
     }
 }
 
@@ -115,11 +119,13 @@ pub struct Ownership<K> {
     leases: BTreeMap<Arc<LeaseName>, LeaseState>,
     assignments: CowMap<IpAddr, Arc<LeaseName>>,
     /// Leases of the other Services at a shared address. Go answers under any of them, so the owner holds them too.
-    companions: BTreeMap<IpAddr, BTreeSet<LeaseName>>,
+    other_service_leases: BTreeMap<IpAddr, BTreeSet<LeaseName>>,
     /// Addresses that are still granted under a Lease that they are no longer assigned to.
-    moving: BTreeMap<IpAddr, Arc<LeaseName>>,
-    grants: CowMap<IpAddr, u64>,
+    former_leases: BTreeMap<IpAddr, Arc<LeaseName>>,
+    /// All addresses that this node answers for, with their epochs.
+    address_epochs: CowMap<IpAddr, u64>,
     silent_peers: BTreeSet<String>,
+    /// A counter that gives each [`Tenure`] a unique ID.
     last_tenure_id: u64,
     /// The registry must be read again, mostly because it may list addresses that this node no longer answers for.
     pub(super) is_registry_outdated: bool,
@@ -142,13 +148,10 @@ impl<K> Shared<K> {
             kernel,
             timing,
             leases: BTreeMap::new(),
-            // Each address's own Lease, and the Leases of other Services that share the address.
             assignments: CowMap::new(),
-            companions: BTreeMap::new(),
-            // Addresses that this node still answers for under their former Lease.
-            moving: BTreeMap::new(),
-            // All addresses that this node answers for, with their epochs.
-            grants: CowMap::new(),
+            other_service_leases: BTreeMap::new(),
+            former_leases: BTreeMap::new(),
+            address_epochs: CowMap::new(),
             silent_peers: BTreeSet::new(),
             last_tenure_id: 0,
             is_registry_outdated: true,
@@ -161,57 +164,61 @@ impl<K> Shared<K> {
 }
 
 impl<K: Kernel> Ownership<K> {
-    /// Sets the Lease that decides who owns `address`, or removes the assignment. The second part of `to` holds the
-    /// companions: the Leases of other Services that share the address. [`Self::refresh`] applies the consequences.
-    pub fn assign(&mut self, address: IpAddr, to: Option<(&LeaseName, &BTreeSet<LeaseName>)>) {
+    /// Sets the Lease that decides who owns `address`, or removes the assignment. If several Services share the
+    /// address, `assignment` also has the Leases of the other Services. [`Self::refresh`] applies the consequences.
+    pub fn assign(
+        &mut self,
+        address: IpAddr,
+        assignment: Option<(&LeaseName, &BTreeSet<LeaseName>)>,
+    ) {
         self.unassign(address);
-        let Some((lease, companions)) = to else { return };
+        let Some((lease, other_service_leases)) = assignment else { return };
 
         let state = self.state_mut(lease);
         state.assigned.insert(address);
-        if state.granted.contains(&address) {
+        if state.served.contains(&address) {
             // This node already answers for the address under this very Lease, so nothing has to move.
-            self.moving.remove(&address);
+            self.former_leases.remove(&address);
         }
 
-        self.assignments.insert(address, self.shared_name(lease));
-        if !companions.is_empty() {
-            self.companions.insert(address, companions.clone());
+        self.assignments.insert(address, self.interned_name(lease));
+        if !other_service_leases.is_empty() {
+            self.other_service_leases.insert(address, other_service_leases.clone());
         }
     }
 
-    /// Removes the assignment of `address` to a Lease. If this node answers for the address under that Lease, it keeps
-    /// doing so for now, and the address is marked as `moving`.
+    /// Removes the assignment of `address` to a Lease. If this node serves the address under that Lease, it keeps doing
+    /// so for now, and remembers that Lease in `former_leases`.
     fn unassign(&mut self, address: IpAddr) {
         if let Some(old_lease) = self.assignments.get(&address).cloned() {
             let state = self.state_mut(&old_lease);
             state.assigned.remove(&address);
-            if state.granted.contains(&address) {
-                self.moving.insert(address, old_lease);
+            if state.served.contains(&address) {
+                self.former_leases.insert(address, old_lease);
             }
         }
 
         self.assignments.remove(&address);
-        // Also forget the Leases of other Services that share the address.
-        self.companions.remove(&address);
+        self.other_service_leases.remove(&address);
     }
 
-    /// Records who holds the Lease `name`: no other node, a peer that uses the address registry, or
-    /// a legacy agent that does not. `node` is this node's name. Returns whether that category has
-    /// changed.
+    /// Records who holds the Lease `name`: no other node, a peer that uses the address registry, or a legacy agent that
+    /// does not. Returns whether that category has changed. `node` is this node's name.
+    ///
+    /// Also notes when a peer renews the Lease, which makes its entries in the registry trustworthy.
     pub fn observe(&mut self, name: &LeaseName, lease: &Snapshot, node: &str) -> bool {
         let Record { holder, renewed, .. } = &lease.record;
         let state = self.state_mut(name);
 
         let last_renewed = state.renewed.replace(*renewed);
         let is_renewal = last_renewed.is_some_and(|last| last != *renewed);
-        // `other_holder` still describes the previous version. A renewal shows that this peer is running, whereas a
-        // Lease that merely names it could predate a rollback to a legacy agent.
+        // `state.other_holder` is from the previous call. Only a renewal proves that the peer runs: its name alone
+        // could be left from before a downgrade to legacy agents.
         let is_written_by_peer = is_renewal && state.other_holder == Holder::Peer && holder != node;
         if is_written_by_peer {
             // The peer keeps its registry entry current. After a takeover, this node may thus inherit the addresses in
             // it without probing for another owner.
-            state.may_inherit = true;
+            state.may_inherit_addresses = true;
         }
 
         let other_holder = if holder.is_empty() || holder == node {
@@ -227,19 +234,20 @@ impl<K: Kernel> Ownership<K> {
         has_changed
     }
 
-    /// Sets the nodes that have stopped answering. No address is given up for them.
+    /// Sets the nodes that have stopped answering. This node keeps serving an address that moves to a Lease held by one
+    /// of them.
     pub fn set_silent_peers(&mut self, peers: &BTreeSet<String>) {
         self.silent_peers.clone_from(peers);
     }
 
-    /// Applies a `term` that this node has obtained by acquiring or renewing the Lease with this
-    /// `uid`. Returns whether the address registry must be updated, because the node has newly
-    /// become the holder or has resumed renewing.
+    /// Applies a `term` (an epoch and a deadline) that this node has obtained by acquiring or renewing the Lease with
+    /// this `uid`. Returns whether the address registry must be updated, because the node has newly become the holder
+    /// or has resumed renewing.
     pub fn offer(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
-        // Another node may have removed the claims of a Lease that was not renewed.
-        let was_kept = std::mem::take(&mut self.state_mut(lease).is_kept);
-        self.is_registry_outdated |= was_kept;
-        self.apply_term(lease, uid, term) || was_kept
+        // While the Lease went unrenewed, another node may have removed its entries from the registry.
+        let was_unrenewed = std::mem::take(&mut self.state_mut(lease).is_unrenewed);
+        self.is_registry_outdated |= was_unrenewed;
+        self.apply_term(lease, uid, term) || was_unrenewed
     }
 
     /// Applies a `term` (an epoch and a deadline) that this node has given itself, because it cannot renew or acquire
@@ -255,13 +263,15 @@ impl<K: Kernel> Ownership<K> {
         registry: Option<&str>,
     ) -> bool {
         self.expire_terms(lease);
-        self.state_mut(lease).is_kept = true;
+        self.state_mut(lease).is_unrenewed = true;
 
         // With the same epoch, the term extends this node's current period as the holder (its tenure).
         if let Some(tenure) = self.tenure(lease)
             && tenure.term.epoch == term.epoch
         {
+            // This is false, unless the tenure has expired since the check above.
             let is_new = self.apply_term(lease, &tenure.uid.clone(), term);
+            // If the API server failed right after this node won the Lease, its addresses are still to be inherited.
             if let Some(text) = registry {
                 self.inherit_from_predecessor(lease, text);
             }
@@ -271,9 +281,11 @@ impl<K: Kernel> Ownership<K> {
         self.take_over_without_api(lease, uid, term, registry)
     }
 
-    /// Makes this node the holder of a Lease that it has taken over without the API server. It
-    /// answers for the addresses that `registry` lists for the Lease, or for all assigned ones if
-    /// there is no registry. Returns whether it now holds the Lease.
+    /// Makes this node the holder of a Lease that it has taken over without the API server. Returns whether it now
+    /// holds the Lease.
+    ///
+    /// It serves the addresses that `registry`, the last known text of the address registry, lists for the Lease.
+    /// Without a registry, it serves all assigned ones. `uid` is empty if the Lease's UID is unknown.
     fn take_over_without_api(
         &mut self,
         lease: &LeaseName,
@@ -290,6 +302,7 @@ impl<K: Kernel> Ownership<K> {
         self.apply_term(lease, uid, term);
 
         let state = self.state_mut(lease);
+        // `apply_term` has just stored the tenure.
         let Some(tenure) = state.tenure.clone() else { return false };
         let addresses = match entry {
             Some(entry) => entry.addresses,
@@ -298,15 +311,22 @@ impl<K: Kernel> Ownership<K> {
             None => state.assigned.iter().copied().collect(),
         };
 
-        // Answer as if the registry had accepted this claim, and write it once the API server is back.
+        // Serve the addresses as if the registry had accepted this claim, and write it once the API server is back.
+        // `commit` ignores both flags.
         let lease = lease.clone();
-        self.commit(&Claim { lease, tenure, is_recorded: false, may_inherit: true, addresses });
+        self.commit(&Claim {
+            lease,
+            tenure,
+            is_recorded: false,
+            may_inherit_addresses: true,
+            addresses,
+        });
         self.is_registry_outdated = true;
         true
     }
 
-    /// Lets this node answer for the addresses that `registry` lists for the Lease's previous holder. Does nothing if
-    /// this node has written an entry of its own.
+    /// Lets this node serve the addresses that `registry` lists for the Lease's previous holder. That needs this node
+    /// to hold the Lease, and to have written no entry of its own yet.
     ///
     /// This covers an API server that fails after this node has won the Lease, but before it has written the address
     /// registry.
@@ -322,19 +342,19 @@ impl<K: Kernel> Ownership<K> {
             lease: lease.clone(),
             tenure,
             is_recorded: false,
-            may_inherit: state.may_inherit,
+            may_inherit_addresses: state.may_inherit_addresses,
             addresses: entry.addresses.clone(),
         };
-        // The entry must be the direct predecessor's, and trustworthy (`may_inherit`). Committing the claim makes the
-        // kernel answer for its addresses.
+        // The entry must be the direct predecessor's, and known to be recent. `commit` then makes the kernel answer for
+        // its addresses.
         if is_from_predecessor(&entry, &claim) {
             self.commit(&claim);
             self.is_registry_outdated = true;
         }
     }
 
-    /// Applies a new `term` of a Lease, and returns whether it starts a new tenure: a period in which this node holds
-    /// the Lease without interruption. A term with the same UID and epoch extends the current tenure instead.
+    /// Applies a `term`: the epoch and deadline from one acquisition or renewal of a Lease. Consecutive terms with the
+    /// same UID and epoch form a tenure. Returns whether this term starts a new one.
     fn apply_term(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
         self.expire_terms(lease);
         // The ID is used only if a new tenure starts. It is drawn here because `state` borrows `self` below.
@@ -353,30 +373,33 @@ impl<K: Kernel> Ownership<K> {
         };
         tenure.term = term;
 
-        // Extend the time for which the kernel answers for the Lease's addresses, but only if this tenure is recorded
-        // in the cluster's address registry.
+        // If the address registry names this tenure, extend both its recorded copy and the kernel's deadlines.
         if state.is_recorded() {
-            state.recorded_tenure.clone_from(&state.tenure);
-            let answered_addresses = state.granted.clone();
+            state.tenure_in_registry.clone_from(&state.tenure);
+            let answered_addresses = state.served.clone();
             self.extend_deadlines(&answered_addresses, term);
         }
         false
     }
 
-    /// Lets the kernel answer for the `granted` addresses of a Lease until `term` ends. Each
-    /// address keeps its own epoch.
-    fn extend_deadlines(&mut self, granted: &CowSet<IpAddr>, term: Term) {
-        let covers_all_grants = granted.len() == self.grants.len();
-        let terms: Vec<_> = if covers_all_grants {
+    /// Lets the kernel answer for the `served` addresses of one Lease until `term` ends. Each address keeps its own
+    /// epoch.
+    fn extend_deadlines(&mut self, served: &CowSet<IpAddr>, term: Term) {
+        // These addresses are a subset of `address_epochs`, so equal lengths mean equal sets.
+        let covers_all_addresses = served.len() == self.address_epochs.len();
+        let deadlines: Vec<_> = if covers_all_addresses {
             // Fast path: iterating over the epochs saves a lookup for each address.
-            self.grants.iter().map(|(address, &epoch)| (*address, Term { epoch, ..term })).collect()
-        } else {
-            granted
+            self.address_epochs
                 .iter()
-                .filter_map(|address| Some((*address, self.granted_term(address, term)?)))
+                .map(|(address, &epoch)| (*address, Term { epoch, ..term }))
+                .collect()
+        } else {
+            served
+                .iter()
+                .filter_map(|address| Some((*address, self.term_for_address(address, term)?)))
                 .collect()
         };
-        log_failure(self.kernel.offer_all(&terms));
+        log_failure(self.kernel.offer_all(&deadlines));
     }
 
     /// Stops answering for the addresses of a Lease, and forgets that this node holds it.
@@ -392,7 +415,7 @@ impl<K: Kernel> Ownership<K> {
 
     /// Drops the state of a Lease that [`Self::leases`] no longer returns.
     pub fn forget(&mut self, lease: &LeaseName) {
-        if self.leases.get(lease).is_some_and(|state| !state.is_used()) {
+        if self.leases.get(lease).is_some_and(|state| !state.has_addresses()) {
             self.leases.remove(lease);
         }
     }
@@ -414,19 +437,21 @@ impl<K: Kernel> Ownership<K> {
     fn addresses_to_give_up(&self) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
 
-        // An address that was unassigned from its Lease is given up if it has no new Lease, or another agent holds
-        // that.
-        for address in self.moving.keys() {
+        // These addresses have left the Lease under which this node serves them. Give one up if it has no new Lease, or
+        // if another agent holds its new Lease.
+        for address in self.former_leases.keys() {
             let new_lease = self.assignments.get(address);
             if new_lease.is_none_or(|lease| self.has_other_live_holder(lease)) {
                 addresses.push(*address);
             }
         }
 
-        // Several Services can share an address, each with its own Lease (the companions). The address is given up if a
-        // legacy agent, such as Go kube-vip, holds one of those.
-        for address in self.companions.keys() {
-            if self.grants.contains_key(address) && self.legacy_companion(address).is_some() {
+        // Several Services can share an address, each with its own Lease. Give the address up if a legacy agent, such
+        // as Go kube-vip, holds one of those Leases.
+        for address in self.other_service_leases.keys() {
+            if self.address_epochs.contains_key(address)
+                && self.legacy_held_lease_at(address).is_some()
+            {
                 addresses.push(*address);
             }
         }
@@ -443,21 +468,24 @@ impl<K: Kernel> Ownership<K> {
     }
 
     /// The Leases that this node must be a candidate for, with duplicates.
+    ///
+    /// If Services share an address, this includes the Leases of all of them, because Go kube-vip would serve the
+    /// address under any one.
     pub fn leases(&self) -> impl Iterator<Item = &LeaseName> {
-        let used = self.leases.iter().filter(|(_, state)| state.is_used());
-        used.map(|(lease, _)| &**lease).chain(self.companions.values().flatten())
+        let used = self.leases.iter().filter(|(_, state)| state.has_addresses());
+        used.map(|(lease, _)| &**lease).chain(self.other_service_leases.values().flatten())
     }
 
-    /// Decides this node's participation in the election for each companion Lease.
+    /// Decides how this node takes part in the election for each companion Lease.
     ///
     /// If several Services share an address, one Service's Lease governs it, and the others' Leases are its companions.
-    /// A companion that governs some other address itself (`is_used`) is left out.
+    /// A companion that has addresses of its own is left out.
     pub fn companion_parts(&self) -> BTreeMap<LeaseName, Participation> {
         let mut participations = BTreeMap::new();
-        for (address, companions) in &self.companions {
+        for (address, other_service_leases) in &self.other_service_leases {
             let participation = self.participation_in_companions(address);
             // For a companion of several addresses, `Takes` (acquire it) wins. Otherwise the first address decides.
-            for lease in companions.iter().filter(|lease| !self.is_used(lease)) {
+            for lease in other_service_leases.iter().filter(|lease| !self.has_addresses(lease)) {
                 if participation == Participation::Takes || !participations.contains_key(lease) {
                     participations.insert(lease.clone(), participation);
                 }
@@ -478,7 +506,7 @@ impl<K: Kernel> Ownership<K> {
 
     /// The addresses that this node may answer for, with the epoch of their terms.
     pub fn grants(&self) -> &CowMap<IpAddr, u64> {
-        &self.grants
+        &self.address_epochs
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -489,34 +517,35 @@ impl<K: Kernel> Ownership<K> {
         &self.assignments
     }
 
-    /// The addresses that this node still has to record in the address registry: those of its
-    /// Leases that it does not answer for yet, and all of a Lease that it has acquired since its
-    /// last entry.
+    /// The addresses that this node still has to record in the address registry, from all Leases that it holds.
     pub(super) fn unrecorded_addresses(&self) -> impl Iterator<Item = &IpAddr> {
         self.leases.values().filter(|state| state.tenure.is_some()).flat_map(|state| {
-            let unrecorded = state.granted.iter().take_while(|_| !state.is_recorded());
-            state.assigned.difference(&state.granted).chain(unrecorded)
+            // If the registry's entry predates this node's acquisition of the Lease, all served addresses count.
+            // Otherwise none do.
+            let unrecorded = state.served.iter().take_while(|_| !state.is_recorded());
+            // Addresses that are assigned to the Lease but not served yet always count.
+            state.assigned.difference(&state.served).chain(unrecorded)
         })
     }
 
     /// What this node wants recorded in the address registry: one claim for each Lease that it holds, with the
-    /// addresses that it answers for already (`granted`) and those that it may start to answer for.
+    /// addresses that it serves already and those that it may start to serve.
     ///
-    /// An address that is moving between two of these Leases is in both claims, because it stays under the old Lease if
-    /// the response to the write is lost.
+    /// An address that moves between two of these Leases is in both claims: still served under the old one, and
+    /// assigned to the new one. It thus stays recorded even if the response to the registry write is lost.
     pub(super) fn claims(&self) -> Vec<Claim> {
         let mut claims = Vec::new();
         for (lease, state) in &self.leases {
             let Some(tenure) = state.tenure.clone() else { continue };
 
-            let ungranted = state.assigned.difference(&state.granted);
-            let claimable = ungranted.filter(|address| self.is_claimable(address));
-            let addresses = state.granted.iter().chain(claimable).copied().collect();
+            let unserved = state.assigned.difference(&state.served);
+            let claimable = unserved.filter(|address| self.is_claimable(address));
+            let addresses = state.served.iter().chain(claimable).copied().collect();
             claims.push(Claim {
                 lease: (**lease).clone(),
                 tenure,
                 is_recorded: state.is_recorded(),
-                may_inherit: state.may_inherit,
+                may_inherit_addresses: state.may_inherit_addresses,
                 addresses,
             });
         }
@@ -540,12 +569,13 @@ impl<K: Kernel> Ownership<K> {
         // A tenure is a period in which this node holds the Lease without interruption. It is new if the registry has
         // not named it before.
         let is_new_tenure = !state.is_recorded();
-        let already_granted = state.granted.clone();
+        let already_served = state.served.clone();
         let assigned_to_lease = state.assigned.clone();
-        state.recorded_tenure = Some(tenure);
+        state.tenure_in_registry = Some(tenure);
 
-        // The kernel serves these addresses already. Their deadlines may stem from an earlier tenure.
-        for address in already_granted.iter() {
+        // Of the addresses that are served already, stop those that the claim omits. The others need a new deadline if
+        // theirs is from an earlier tenure.
+        for address in already_served.iter() {
             if !addresses.contains(address) {
                 log_failure(self.revoke(address));
             } else if is_new_tenure {
@@ -555,9 +585,9 @@ impl<K: Kernel> Ownership<K> {
 
         // Start to serve the claim's other addresses, unless they have left the Lease, or a legacy agent such as Go
         // kube-vip holds the Lease of another Service at the same address.
-        for address in addresses.iter().filter(|address| !already_granted.contains(address)) {
+        for address in addresses.iter().filter(|address| !already_served.contains(address)) {
             let is_wanted =
-                assigned_to_lease.contains(address) && self.legacy_companion(address).is_none();
+                assigned_to_lease.contains(address) && self.legacy_held_lease_at(address).is_none();
             if is_wanted {
                 self.grant(lease, address, term);
             } else {
@@ -569,74 +599,83 @@ impl<K: Kernel> Ownership<K> {
     /// Lets the kernel answer for `address` under `lease` until `term` ends. An address that moves
     /// from another of this node's Leases keeps its epoch, and is not interrupted.
     fn grant(&mut self, lease: &LeaseName, address: &IpAddr, term: Term) {
-        if let Some(old_lease) = self.moving.remove(address) {
-            self.state_mut(&old_lease).granted.remove(address);
+        if let Some(old_lease) = self.former_leases.remove(address) {
+            self.state_mut(&old_lease).served.remove(address);
             // The registry still lists the address under the old Lease too.
             self.is_registry_outdated = true;
         } else {
-            // `grants` has this node's addresses across all Leases, and `granted` those of one Lease.
-            self.grants.insert(*address, term.epoch);
+            self.address_epochs.insert(*address, term.epoch);
         }
 
-        self.state_mut(lease).granted.insert(*address);
+        self.state_mut(lease).served.insert(*address);
         self.extend_deadline(address, term);
     }
 
-    /// A companion Lease under which a legacy agent answers for the address.
-    pub(super) fn legacy_companion(&self, address: &IpAddr) -> Option<&LeaseName> {
-        self.companions
+    /// If other Services share `address`, returns one of their Leases that a legacy agent holds. Such an agent, like Go
+    /// kube-vip, serves the address without recording it in the registry.
+    pub(super) fn legacy_held_lease_at(&self, address: &IpAddr) -> Option<&LeaseName> {
+        self.other_service_leases
             .get(address)?
             .iter()
             .find(|lease| self.other_holder(lease) == Holder::Legacy)
     }
 
-    /// Whether the companions of `address`, which are the Leases of other Services at that address, let this node claim
-    /// it.
+    /// Whether this node may claim `address`, given the Leases of the other Services that share it.
     ///
-    /// A legacy agent, such as Go kube-vip, would answer for the address under any of them. So no legacy agent may hold
-    /// one. This node also waits until it or a peer holds them all, so that no legacy agent can acquire one.
+    /// A legacy agent, such as Go kube-vip, serves the address if it holds any of those Leases. So the claim waits
+    /// until this node or its peers hold them all.
     pub(super) fn is_claimable(&self, address: &IpAddr) -> bool {
-        let Some(companions) = self.companions.get(address) else { return true };
+        let Some(other_service_leases) = self.other_service_leases.get(address) else {
+            return true;
+        };
 
-        // Wait for at most one request timeout after acquiring the address's own Lease. A companion that this node
+        // Wait for at most one request timeout after acquiring the address's own Lease. Another Lease that this node
         // fails to acquire must not keep the address down.
+        let request_timeout = self.timing.request();
         let tenure = self.assignments.get(address).and_then(|lease| self.tenure(lease));
         let has_waited_enough =
-            tenure.is_some_and(|tenure| tenure.since + self.timing.request() <= self.now());
+            tenure.is_some_and(|tenure| tenure.since + request_timeout <= self.now());
 
-        if self.legacy_companion(address).is_some() {
+        if self.legacy_held_lease_at(address).is_some() {
             return false;
         }
-        has_waited_enough || companions.iter().all(|lease| self.is_safe_from_legacy_agents(lease))
+        has_waited_enough
+            || other_service_leases.iter().all(|lease| self.is_safe_from_legacy_agents(lease))
     }
 
-    /// Whether legacy agents cannot take a companion Lease, because this node holds it, or a peer
-    /// does for another address.
+    /// Whether legacy agents, such as Go kube-vip, cannot take `lease`. That holds if this node is its holder, or if
+    /// the Lease has addresses of its own and a peer is its holder.
     fn is_safe_from_legacy_agents(&self, lease: &LeaseName) -> bool {
         self.tenure(lease).is_some()
-            || (self.is_used(lease) && self.other_holder(lease) == Holder::Peer)
+            || (self.has_addresses(lease) && self.other_holder(lease) == Holder::Peer)
     }
 
     /// Extends the kernel's deadline for `address` to the end of `term`, if this node answers for
     /// it.
     fn extend_deadline(&mut self, address: &IpAddr, term: Term) {
-        if let Some(term) = self.granted_term(address, term) {
-            log_failure(self.kernel.offer(address, term));
+        if let Some(term_with_address_epoch) = self.term_for_address(address, term) {
+            // `offer` writes the deadline to the kernel.
+            log_failure(self.kernel.offer(address, term_with_address_epoch));
         }
     }
 
-    /// An address keeps its epoch when it moves, so that the new Lease's deadline replaces the old one at once.
-    fn granted_term(&self, address: &IpAddr, term: Term) -> Option<Term> {
-        Some(Term { epoch: *self.grants.get(address)?, ..term })
+    /// Returns `term` with the epoch under which this node serves `address`; `None` if it does not serve it.
+    ///
+    /// An address keeps its epoch when it moves to another Lease, so that the new Lease's deadline replaces the old one
+    /// at once.
+    fn term_for_address(&self, address: &IpAddr, term: Term) -> Option<Term> {
+        Some(Term { epoch: *self.address_epochs.get(address)?, ..term })
     }
 
-    /// Forgets that this node holds the Lease if its term has ended. Stops answering for its
-    /// addresses once the term under which they were recorded has ended.
+    /// Forgets that this node holds the Lease if its term has ended, and stops serving its addresses at their deadline.
+    ///
+    /// That deadline belongs to the tenure that the address registry names. After the Lease has been recreated, that
+    /// can be an earlier tenure than the current one.
     fn expire_terms(&mut self, lease: &LeaseName) {
         let now = self.now();
         let state = self.state_mut(lease);
         state.tenure.take_if(|tenure| tenure.term.until <= now);
-        if state.recorded_tenure.as_ref().is_some_and(|tenure| tenure.term.until <= now) {
+        if state.tenure_in_registry.as_ref().is_some_and(|tenure| tenure.term.until <= now) {
             log_failure(self.revoke_all(lease));
         }
     }
@@ -644,18 +683,18 @@ impl<K: Kernel> Ownership<K> {
     /// Stops answering for all addresses of a Lease. If the kernel cannot be updated, the state
     /// stays unchanged.
     fn revoke_all(&mut self, lease: &LeaseName) -> io::Result<()> {
-        let granted = Vec::from_iter(self.state_mut(lease).granted.iter().copied());
-        self.kernel.withdraw_all(&granted)?;
+        let served = Vec::from_iter(self.state_mut(lease).served.iter().copied());
+        self.kernel.withdraw_all(&served)?;
 
-        for address in &granted {
+        for address in &served {
             self.remove_grant(address);
         }
 
         let state = self.state_mut(lease);
-        state.recorded_tenure = None;
+        state.tenure_in_registry = None;
         // This process has served the Lease, so the Lease's entries in the address registry are recent. When it
         // acquires the Lease again, it may inherit their addresses without probing for another owner.
-        state.may_inherit |= !granted.is_empty();
+        state.may_inherit_addresses |= !served.is_empty();
         Ok(())
     }
 
@@ -670,11 +709,13 @@ impl<K: Kernel> Ownership<K> {
     /// Forgets that this node answers for `address`, and notes that the address registry needs an
     /// update.
     fn remove_grant(&mut self, address: &IpAddr) {
-        let lease = self.moving.remove(address).or_else(|| self.assignments.get(address).cloned());
+        // An address that has left its Lease is still served under that former one.
+        let lease =
+            self.former_leases.remove(address).or_else(|| self.assignments.get(address).cloned());
         if let Some(lease) = lease {
-            self.state_mut(&lease).granted.remove(address);
+            self.state_mut(&lease).served.remove(address);
         }
-        self.grants.remove(address);
+        self.address_epochs.remove(address);
         self.is_registry_outdated = true;
     }
 
@@ -682,8 +723,8 @@ impl<K: Kernel> Ownership<K> {
         self.leases.get(lease)?.tenure.as_ref()
     }
 
-    /// Which kind of other agent holds a Lease. While this node holds it, the answer is none,
-    /// whatever a late watch event has shown.
+    /// Whether a peer, a legacy agent or no other agent holds a Lease. While this node holds it, and so has a `tenure`,
+    /// the answer is none, whatever a late watch event has shown.
     fn other_holder(&self, lease: &LeaseName) -> Holder {
         match self.leases.get(lease) {
             Some(state) if state.tenure.is_none() => state.other_holder,
@@ -691,12 +732,12 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
-    fn is_used(&self, lease: &LeaseName) -> bool {
-        self.leases.get(lease).is_some_and(LeaseState::is_used)
+    fn has_addresses(&self, lease: &LeaseName) -> bool {
+        self.leases.get(lease).is_some_and(LeaseState::has_addresses)
     }
 
     /// A shared copy of the Lease's name, which reuses the key in `leases` if there is one.
-    fn shared_name(&self, lease: &LeaseName) -> Arc<LeaseName> {
+    fn interned_name(&self, lease: &LeaseName) -> Arc<LeaseName> {
         match self.leases.get_key_value(lease) {
             Some((key, _)) => Arc::clone(key),
             None => Arc::new(lease.clone()),
@@ -704,7 +745,7 @@ impl<K: Kernel> Ownership<K> {
     }
 
     fn state_mut(&mut self, lease: &LeaseName) -> &mut LeaseState {
-        self.leases.entry(self.shared_name(lease)).or_default()
+        self.leases.entry(self.interned_name(lease)).or_default()
     }
 }
 
@@ -742,7 +783,7 @@ mod tests {
         let mut ownership = shared.lock();
         let lease = LeaseName::new("kubevip-web", None, "default").unwrap();
         ownership.assign(ADDRESS, Some((&lease, &BTreeSet::new())));
-        ownership.state_mut(&lease).may_inherit = true;
+        ownership.state_mut(&lease).may_inherit_addresses = true;
 
         let term = Term { epoch: 3, until: Duration::from_secs(15) };
         ownership.offer(&lease, "5f3a9c01", term);

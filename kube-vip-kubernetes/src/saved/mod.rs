@@ -122,13 +122,15 @@ impl SavedState {
         is_restored
     }
 
-    /// Whether any watch still shows restored objects.
+    /// Whether any cache still holds objects that were restored from disk, and not yet replaced from the API server.
     pub fn is_in_use(&self) -> bool {
+        // `self.0` is `None` if saving is disabled. `saved_age` is `Some` only while restored objects are in use.
         self.0.as_ref().is_some_and(|shared| shared.freshness.saved_age().is_some())
     }
 
-    /// Returns a copy of `watch` that stays `None` while any cache still holds state restored from disk, and for
-    /// `SETTLE_TIME` afterwards. It is for components that write to the API server, and must not act on outdated data.
+    /// Returns a copy of `watch` that has only values which the API server has confirmed. It stays `None` while state
+    /// restored from disk is in use, and for `SETTLE_TIME` afterwards. It is for components that write to the API
+    /// server, and must not act on outdated data.
     pub fn confirmed<T: Clone + Send + Sync + 'static>(
         &self,
         mut watch: watch::Receiver<Option<T>>,
@@ -142,20 +144,19 @@ impl SavedState {
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                () = state.forward_after_confirmation(&mut watch, &sender) => {}
+                () = state.forward_once_fresh(&mut watch, &sender) => {}
             }
         });
         receiver
     }
 
-    /// Waits until no cache holds state restored from disk any more, and for `SETTLE_TIME` longer. Then copies the
-    /// current value of `source`, and every later one, to `target`.
-    async fn forward_after_confirmation<T: Clone>(
+    /// Copies the current value of `source`, and every later one, to `target`. Values that stem from saved state may be
+    /// outdated, so it first waits until that state is no longer in use, and for `SETTLE_TIME` longer.
+    async fn forward_once_fresh<T: Clone>(
         &self,
         source: &mut watch::Receiver<T>,
         target: &watch::Sender<T>,
     ) {
-        // The saved state is "in use" while any cache still holds restored objects.
         while self.is_in_use() {
             sleep(SETTLE_TIME / 4).await;
         }

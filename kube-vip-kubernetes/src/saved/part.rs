@@ -33,6 +33,7 @@ impl Spec {
         Self { is_required: false, ..Self::required(name) }
     }
 
+    /// Sets the Kubernetes resource that this part caches. It is reported as stale while the part holds restored state.
     pub(crate) fn of(self, resource: &'static str) -> Self {
         Self { resource: Some(resource), ..self }
     }
@@ -59,7 +60,7 @@ struct Entry<T> {
     value: watch::Sender<Option<T>>,
     is_dirty: AtomicBool,
     /// Reports the resource as stale for as long as the value stems from saved state.
-    stale_marker: Mutex<Option<Tracker>>,
+    stale_guard: Mutex<Option<Tracker>>,
 }
 
 /// Empty content stands for `None`.
@@ -76,13 +77,15 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
         self.is_dirty.store(true, Ordering::SeqCst);
     }
 
+    /// Notes that the API server has replaced the restored value. Dropping the guard ends the report that the resource
+    /// is stale.
     fn confirm(&self) {
-        *lock(&self.stale_marker) = None;
+        *lock(&self.stale_guard) = None;
     }
 
     /// Decodes a saved value, where empty content stands for none. Returns a closure that puts the value into the
-    /// cache, unless the cache has been filled by then. The closure takes the registry of stale resources (`freshness`)
-    /// and the `age` of the saved state.
+    /// cache, unless the cache has been filled by then. The closure also reports the resource to `freshness` as stale,
+    /// with the `age` of the saved state.
     fn decode(&self, content: &[u8]) -> serde_json::Result<Publish<'_>> {
         let saved = if content.is_empty() { None } else { Some((self.format.read)(content)?) };
 
@@ -93,8 +96,8 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
                     return false;
                 }
 
-                // The resource is reported as stale for as long as this guard lives.
-                *lock(&self.stale_marker) =
+                // The resource is reported as stale for as long as the guard from `track_saved` lives.
+                *lock(&self.stale_guard) =
                     self.spec.resource.map(|resource| freshness.track_saved(resource, age));
                 *value = saved;
                 true
@@ -163,7 +166,7 @@ impl SavedState {
             format,
             value: value.clone(),
             is_dirty: AtomicBool::new(false),
-            stale_marker: Mutex::default(),
+            stale_guard: Mutex::default(),
         });
 
         lock(&shared.parts).insert(part.spec().name.clone(), Arc::clone(&part));
@@ -175,12 +178,12 @@ impl SavedState {
     }
 }
 
-/// Restores an optional cache from disk, but only in an API outage that has lasted since the
-/// agent's start. At other times, the saved value may be left from a Service that was deleted long
-/// ago.
+/// Restores an optional `part` of the saved state from disk, but only if the API server has been unreachable since the
+/// agent's start. Otherwise the file is ignored, because it may be very old, such as that of a deleted Service.
 async fn restore_optional(shared: Arc<Shared>, part: Arc<dyn AnyPart>) {
     sleep_until(shared.created + STARTUP_TIMEOUT).await;
-    let is_outage = !shared.requests.has_succeeded() || shared.freshness.saved_age().is_some();
+    let still_uses_restored_state = shared.freshness.saved_age().is_some();
+    let is_outage = !shared.requests.has_succeeded() || still_uses_restored_state;
     if is_outage && shared.storage.exists(&part.spec().name) {
         shared.restore(vec![part]).await;
     }
@@ -196,12 +199,14 @@ impl<T> Part<T>
 where
     T: Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
-    /// A part that [`SavedState::restore`] restores, and does not succeed without.
+    /// Creates a value in the saved `state` that the agent needs in order to start. [`SavedState::restore`] restores
+    /// it, and fails if it is unusable.
     pub fn required(state: &SavedState, name: &str) -> Self {
         Self::new(state, Spec::required(name))
     }
 
-    /// A part that restores itself if the agent has started during an outage.
+    /// Creates a value in the saved `state` that the agent can start without. It is restored in the background if the
+    /// agent has started during an API server outage.
     pub fn optional(state: &SavedState, name: &str) -> Self {
         Self::new(state, Spec::optional(name))
     }
@@ -218,6 +223,8 @@ where
         part
     }
 
+    /// Creates an empty value, and includes it in the saved `state` as JSON. `spec` has its name, and whether it is
+    /// required.
     fn new(state: &SavedState, spec: Spec) -> Self {
         let value = watch::Sender::new(None);
         Self { registration: state.register(spec, Format::json(), &value), value }
@@ -230,7 +237,12 @@ where
 
     /// Replaces the value, and saves it if it differs.
     pub fn set(&self, new: T) {
-        if self.value.send_if_modified(|value| value.replace(new) != *value) {
+        let has_changed = self.value.send_if_modified(|value| {
+            let previous = value.replace(new);
+            previous != *value
+        });
+        if has_changed {
+            // Schedule a save.
             self.registration.changed();
         }
     }

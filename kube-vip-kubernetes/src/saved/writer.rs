@@ -29,7 +29,8 @@ struct RateLimit {
 }
 
 impl RateLimit {
-    /// Adds `pause` to the time that is owed, and returns how long to wait now: the part beyond `MAX_PAUSE_DEBT`.
+    /// Adds the `pause` that a write has incurred, and returns how long to sleep now. Pauses of up to `MAX_PAUSE_DEBT`
+    /// in total are postponed, so that a short burst of writes is not delayed.
     fn add_pause(&mut self, pause: Duration) -> Duration {
         let now = Instant::now();
         self.owed_pauses_end_at = self.owed_pauses_end_at.max(now) + pause;
@@ -75,8 +76,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Schedules saving the required caches that have no value, as when RBAC forbids their lists. That
-/// records that the agent runs without them, so that a later restore does not miss them.
+/// Schedules saving the required parts that have no value, as when RBAC forbids their lists. They are saved as empty,
+/// because a later restore would fail if they were missing.
 fn mark_empty_parts_dirty(shared: &Shared) {
     for part in shared.required_parts() {
         if part.is_empty() {

@@ -11,7 +11,7 @@ use crate::lease::claim::ClaimKind;
 #[derive(Debug, Default)]
 pub(crate) struct Contest {
     /// For how long this host listens after its claim has left.
-    pub(crate) delay: Duration,
+    pub(crate) listening_period: Duration,
     progress: Progress,
     /// Agents that were about to answer and have not withdrawn, with the time of their last claim.
     contenders: BTreeMap<String, Duration>,
@@ -32,8 +32,9 @@ impl Contest {
         self.progress == Progress::Complete
     }
 
+    /// The other agents that are taking over the same Lease, each with the time at which it was last heard.
     pub(crate) fn contenders(&self) -> impl Iterator<Item = (&str, Duration)> {
-        self.contenders.iter().map(|(node, heard)| (node.as_str(), *heard))
+        self.contenders.iter().map(|(node, heard_at)| (node.as_str(), *heard_at))
     }
 
     /// Starts over, because this host's claim has changed.
@@ -63,8 +64,8 @@ impl Contest {
     pub(super) fn advance_listening(&mut self, as_of: Duration) -> Option<Duration> {
         let until = match self.progress {
             Progress::Unsent | Progress::Complete => return None,
-            // The claim has left by `as_of`, so the period begins then.
-            Progress::Sending => as_of + self.delay,
+            // The claim has been sent by `as_of`, so the period begins then.
+            Progress::Sending => as_of + self.listening_period,
             Progress::ListeningUntil(until) => until,
         };
 
@@ -79,12 +80,18 @@ impl Contest {
 
     /// Tracks the contenders, which are the other agents that are about to take over the same Lease, from a claim of
     /// the agent `from`. Returns whether that agent was a contender and has given up.
-    pub(super) fn track_contender(&mut self, now: Duration, from: &str, kind: ClaimKind) -> bool {
+    pub(super) fn note_claim_and_check_withdrawal(
+        &mut self,
+        now: Duration,
+        from: &str,
+        kind: ClaimKind,
+    ) -> bool {
         match kind {
+            // The sender has begun a takeover.
             ClaimKind::Taking => {
                 self.contenders.insert(from.to_owned(), now);
             }
-            // A contender that has begun to answer for the VIPs remains one.
+            // The sender serves the VIPs. If it was a contender, it remains one.
             ClaimKind::Held | ClaimKind::Kept => {
                 if let Some(last_heard) = self.contenders.get_mut(from) {
                     *last_heard = now;
@@ -92,7 +99,8 @@ impl Contest {
             }
             // These say nothing about the sender's own takeover.
             ClaimKind::Veto | ClaimKind::Delay => {}
-            // An agent sends these only when it is not taking over.
+            // The sender is not taking over: it is only checking whether it may (`Intent`), has stopped serving the
+            // VIPs, or leaves the Lease to others.
             ClaimKind::Intent
             | ClaimKind::Released
             | ClaimKind::Displaced

@@ -16,9 +16,9 @@ pub(super) struct EarlyClaims {
 #[derive(Debug)]
 struct Holder {
     node: String,
-    heard: Duration,
+    heard_at: Duration,
     claim: Claim,
-    delay: Option<Claim>,
+    delay_claim: Option<Claim>,
 }
 
 impl EarlyClaims {
@@ -27,14 +27,16 @@ impl EarlyClaims {
     /// holder.
     pub(super) fn hear(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
         if claim.kind == ClaimKind::Held {
-            self.holders
-                .insert(lease, Holder { node: from.to_owned(), heard: now, claim, delay: None });
+            self.holders.insert(
+                lease,
+                Holder { node: from.to_owned(), heard_at: now, claim, delay_claim: None },
+            );
             return;
         }
 
         let Some(holder) = self.holders.get_mut(&lease) else { return };
         if claim.kind == ClaimKind::Delay && holder.node == from {
-            holder.delay = Some(claim);
+            holder.delay_claim = Some(claim);
         } else {
             // The Lease may be changing hands.
             self.holders.remove(&lease);
@@ -42,17 +44,17 @@ impl EarlyClaims {
     }
 
     pub(super) fn expire(&mut self, now: Duration) {
-        self.holders.retain(|_, holder| now < holder.heard + CLAIM_LIFETIME);
+        self.holders.retain(|_, holder| now < holder.heard_at + CLAIM_LIFETIME);
     }
 
-    /// Creates the state that tracks the agents' claims to `lease`, and replays the holder's last
-    /// claim if one arrived before.
+    /// Creates the state that tracks the agents' claims to `lease`. If messages of the holder arrived before, replays
+    /// them: its claim to the Lease, and its request for a failover delay.
     pub(super) fn new_lease_state(&mut self, lease: LeaseId, members: &Members) -> LeaseState {
         let mut lease_state = LeaseState::default();
-        if let Some(Holder { node, heard, claim, delay }) = self.holders.remove(&lease) {
-            lease_state.hear(heard, &node, claim, members);
-            if let Some(delay) = delay {
-                lease_state.hear(heard, &node, delay, members);
+        if let Some(Holder { node, heard_at, claim, delay_claim }) = self.holders.remove(&lease) {
+            lease_state.hear(heard_at, &node, claim, members);
+            if let Some(delay_claim) = delay_claim {
+                lease_state.hear(heard_at, &node, delay_claim, members);
             }
         }
         lease_state

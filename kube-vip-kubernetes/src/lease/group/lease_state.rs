@@ -93,18 +93,22 @@ impl Rival {
         }
     }
 
-    /// The silence that it has asked its successors to tolerate. That ends when it claims without asking.
+    /// How long this agent has asked the others to wait before they take over, should it fall silent. The request must
+    /// be repeated with every heartbeat; otherwise the result is zero.
     pub(crate) fn failover_delay(&self) -> Duration {
-        if self.last_heard < self.delay_requested_at + HEARTBEAT * 3 / 2 {
+        // One heartbeat interval, with half of one to spare.
+        let request_lapses_at = self.delay_requested_at + HEARTBEAT * 3 / 2;
+        if self.last_heard < request_lapses_at {
             self.requested_failover_delay
         } else {
             Duration::ZERO
         }
     }
 
-    /// Whether it answers or is about to, as far as this host can hear.
+    /// Whether this agent serves the Lease's VIPs or is about to: its last claim says so, that claim is recent, and its
+    /// host is not down.
     pub(crate) fn is_live(&self, now: Duration, members: &Members) -> bool {
-        self.claim.kind.is_active()
+        self.claim.kind.claims_ownership()
             && now < self.last_heard + CLAIM_LIFETIME
             && !self.is_down(members)
     }
@@ -113,16 +117,19 @@ impl Rival {
         self.is_reported_down || members.is_down(&self.node)
     }
 
-    /// Whether its kernel has outlived its claims. Without an agent, it would not yield after a silence.
-    ///
-    /// A dead host's last claim can be a heartbeat old, and it still counts as up until its next probes have failed.
+    /// Whether the agent process has stopped while its host kept running: the host still answered probes well after the
+    /// agent's last claim.
     pub(crate) fn has_lost_agent(&self, members: &Members) -> bool {
-        members.last_up(&self.node).is_some_and(|at| at > self.last_heard + 2 * HEARTBEAT)
+        // When a whole host dies, its last claim can be a heartbeat old, and it counts as up until its next probes have
+        // failed. The margin covers both.
+        let margin = 2 * HEARTBEAT;
+        members.last_up(&self.node).is_some_and(|at| at > self.last_heard + margin)
     }
 
-    /// When its fence has certainly closed, unless it is heard again. It may have extended it since its last message.
-    pub(crate) fn expiry(&self, duration: Duration) -> Duration {
-        self.last_heard + HEARTBEAT + duration
+    /// When this agent's kernel has certainly stopped answering for the VIPs, unless the agent is heard again. The
+    /// agent may have extended its deadline for up to one heartbeat after its last message.
+    pub(crate) fn expiry(&self, lease_duration: Duration) -> Duration {
+        self.last_heard + HEARTBEAT + lease_duration
     }
 }
 
@@ -136,7 +143,7 @@ pub(crate) struct LeaseState {
     pub(crate) highest_epoch: Option<u32>,
     own_claim: Option<Claim>,
     /// When the first message with this host's current `Kept` claim was sent.
-    pub(crate) kept_announced_at: Option<Duration>,
+    pub(crate) unrenewed_announced_at: Option<Duration>,
     /// The silence that this host asks its successors to tolerate.
     pub(super) failover_delay: Duration,
     pub(crate) contest: Contest,
@@ -163,10 +170,10 @@ pub(crate) struct LeaseState {
     /// This host replies to intents. Only the first successors do, since every agent must verify every reply.
     pub(crate) replies_to_intents: bool,
     pub(crate) has_lost_link: bool,
-    /// Followers that wait for the Lease announce themselves as reserves.
-    pub(crate) announces_reserve: bool,
-    /// When each agent last announced itself as a reserve.
-    reserves: BTreeMap<String, Duration>,
+    /// Followers that give others a head start say so, with a [`ClaimKind::Reserve`].
+    pub(crate) announces_deferrals: bool,
+    /// When each agent last announced that it leaves a free Lease to others.
+    deferral_heard_at: BTreeMap<String, Duration>,
     pub(crate) has_api: bool,
     /// This host holds the Lease or may take it.
     pub(crate) is_eligible: bool,
@@ -178,7 +185,8 @@ pub(crate) struct LeaseState {
 }
 
 impl LeaseState {
-    /// The state of a Lease without an election on this host.
+    /// Creates the state of a Lease for which this host runs no election. Such state is dropped at the time `expires`,
+    /// which starts in the past and which the caller must move forward.
     pub(super) fn without_election() -> Self {
         Self { expires: Some(Duration::ZERO), ..Self::default() }
     }
@@ -191,8 +199,9 @@ impl LeaseState {
         self.is_claiming(ClaimKind::Held) || self.is_claiming(ClaimKind::Kept)
     }
 
-    /// Whether agents without the API server can leave a takeover to this one.
-    pub(super) fn offers_api(&self) -> bool {
+    /// Whether this host reaches the API server and may hold the Lease. Agents without the API server leave takeovers
+    /// to such a host.
+    pub(super) fn is_eligible_with_api(&self) -> bool {
         self.has_api && self.is_eligible
     }
 
@@ -201,9 +210,10 @@ impl LeaseState {
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
         let has_changed = self.own_claim != claim;
         self.own_claim = claim;
-        // This time applies only to a `Kept` claim, with which a host answers without renewing the Lease.
+        // `Kept` means that this host serves the VIPs without renewing the Lease. Once that ends, forget when it was
+        // announced.
         if !self.is_claiming(ClaimKind::Kept) {
-            self.kept_announced_at = None;
+            self.unrenewed_announced_at = None;
         }
         if has_changed && claim.is_some() {
             self.transmissions_left = REPEATS;
@@ -217,7 +227,7 @@ impl LeaseState {
         }
 
         if let Some(claim) = claim
-            && claim.kind.is_active()
+            && claim.kind.claims_ownership()
         {
             self.highest_epoch = newest([self.highest_epoch, Some(claim.epoch)]);
             // This host owns or takes the Lease again. So forget how its last ownership ended, and the state that was
@@ -227,12 +237,12 @@ impl LeaseState {
         }
     }
 
-    /// Stops claiming the Lease. The final `claim` is sent only after [`Self::announce_end`], once
-    /// the kernel has stopped answering.
-    pub(crate) fn end(&mut self, now: Duration, claim: Claim) {
+    /// Ends this host's claim to the Lease, and stores the `release_notice` for the other agents. That is sent only
+    /// after [`Self::announce_end`], once the kernel has stopped answering for the VIPs.
+    pub(crate) fn end(&mut self, now: Duration, release_notice: Claim) {
         self.own_claim = None;
-        self.kept_announced_at = None;
-        self.ended_tenure = Some(EndedTenure { claim, at: now });
+        self.unrenewed_announced_at = None;
+        self.ended_tenure = Some(EndedTenure { claim: release_notice, at: now });
         self.may_announce_end = false;
     }
 
@@ -271,18 +281,19 @@ impl LeaseState {
         claim: Claim,
         members: &Members,
     ) -> bool {
-        // A contender is another agent that is about to take the Lease over.
-        let has_contender_given_up = self.contest.track_contender(now, from, claim.kind);
+        // Contenders are the other agents that are about to take the Lease over.
+        let has_contender_given_up =
+            self.contest.note_claim_and_check_withdrawal(now, from, claim.kind);
         let affects_election = self.handle_claim(now, from, claim, members);
         if self.is_claiming(ClaimKind::Taking) {
             // This host's own takeover waits for all contenders to give up.
             return affects_election || has_contender_given_up;
         }
 
-        // `Held` and `Kept` both mean that the sender answers for the VIPs. If it also has the strongest claim (it is
-        // the rival), all other takeovers have lost.
+        // Once the agent with the strongest claim serves the VIPs, all other takeovers have lost.
         let is_sender_owner = matches!(claim.kind, ClaimKind::Held | ClaimKind::Kept);
-        if is_sender_owner && self.rival.as_ref().is_some_and(|rival| rival.node == from) {
+        let has_strongest_claim = self.rival.as_ref().is_some_and(|rival| rival.node == from);
+        if is_sender_owner && has_strongest_claim {
             self.contest.clear_contenders();
         }
         affects_election
@@ -292,10 +303,12 @@ impl LeaseState {
     /// re-evaluated.
     fn handle_claim(&mut self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         match claim.kind {
+            // The sender is checking whether it may take over. That needs at most a reply.
             ClaimKind::Intent => {
                 self.hear_intent(now, from, members);
                 false
             }
+            // The sender objects to a takeover, because the holder may still serve the VIPs.
             ClaimKind::Veto => {
                 self.last_veto_at = Some(now);
                 // A veto matters at once only if this host has announced its intent to take over.
@@ -303,13 +316,15 @@ impl LeaseState {
             }
             // The sender's probes of the holder fail.
             ClaimKind::Suspicion => self.hear_suspicion(now, claim.epoch, members),
+            // The sender asks for a longer wait before a takeover, which matters only once it falls silent.
             ClaimKind::Delay => {
                 self.hear_failover_delay(now, from, claim);
                 false
             }
             // The sender leaves a free Lease to others.
-            ClaimKind::Reserve => self.hear_reserve(now, from),
-            // The sender is about to answer for the VIPs, or answers with or without renewing the Lease.
+            ClaimKind::Reserve => self.hear_deferral(now, from),
+            // The sender is about to serve the VIPs (`Taking`), serves them and renews the Lease (`Held`), or serves
+            // them without renewing it (`Kept`). `update_rival` keeps the strongest claim of any other agent.
             ClaimKind::Taking | ClaimKind::Held | ClaimKind::Kept => {
                 self.hear_active_claim(from, claim, members);
                 self.update_rival(now, from, claim, members)
@@ -321,33 +336,33 @@ impl LeaseState {
         }
     }
 
-    /// Records for how long the agent `from` asks its successors to tolerate its silence. That counts only if it is the
-    /// agent with the strongest claim to the Lease (the rival).
+    /// Records how long the agent `from` asks the others to wait before they take over, should it fall silent. Only the
+    /// agent with the strongest claim to the Lease (the rival) may ask for that.
     fn hear_failover_delay(&mut self, now: Duration, from: &str, claim: Claim) {
         if let Some(rival) = &mut self.rival
             && rival.node == from
         {
             // A `Delay` claim carries milliseconds in place of an epoch.
-            rival.requested_failover_delay = Duration::from_millis(claim.epoch.into());
+            let milliseconds = u64::from(claim.epoch);
+            rival.requested_failover_delay = Duration::from_millis(milliseconds);
             rival.delay_requested_at = now;
         }
     }
 
-    /// Records that the agent `from` leaves a free Lease to others. Returns whether that is new, or had lapsed.
-    fn hear_reserve(&mut self, now: Duration, from: &str) -> bool {
-        let last_heard = self.reserves.insert(from.to_owned(), now);
+    /// Records that the agent `from` leaves a free Lease to others. Returns true unless it has said so recently.
+    fn hear_deferral(&mut self, now: Duration, from: &str) -> bool {
+        let last_heard = self.deferral_heard_at.insert(from.to_owned(), now);
         last_heard.is_none_or(|heard| heard + CLAIM_LIFETIME <= now)
     }
 
-    /// Handles another agent's announcement that it intends to take the Lease, and schedules a reply. If this host is a
-    /// voting agent (a delegate), it objects with a veto while the current holder may still answer for the VIPs.
+    /// Handles the announcement of the agent `from` that it intends to take the Lease. Schedules a reply, and a veto if
+    /// the current holder may still serve the VIPs.
     fn hear_intent(&mut self, now: Duration, from: &str, members: &Members) {
-        // The rival is the other agent with the strongest claim, normally the holder.
+        // The holder is a third agent that claims the Lease and is still heard.
         let holder = self.live_rival_other_than(now, from, members);
         let is_holder_up = holder.is_some_and(|holder| members.is_up(&holder.node));
-        if members.is_delegate()
-            && (is_holder_up || self.may_holder_answer_unnoticed(now, from, members))
-        {
+        let has_vote = members.is_delegate();
+        if has_vote && (is_holder_up || self.is_holder_hidden_from(now, from, members)) {
             self.must_send_veto = true;
         }
 
@@ -370,10 +385,11 @@ impl LeaseState {
             self.schedule_reply();
         }
 
+        // `rival` is the other agent with the strongest claim, which is taken to be the holder.
         let Some(holder) = &mut self.rival else { return false };
         let is_credible = holder.claim.epoch == epoch
             && holder.last_heard + SUSPICION_DELAY <= now
-            && members.lacks_probes(&holder.node);
+            && members.cannot_probe(&holder.node);
         if !is_credible || holder.is_reported_down {
             return false;
         }
@@ -428,19 +444,19 @@ impl LeaseState {
         true
     }
 
-    /// Whether to ignore `claim` from the agent `from`, because a third agent's claim takes precedence. The strongest
-    /// claim so far is in `rival`, and its agent counts as the holder while it is alive and claims the Lease.
+    /// Whether to ignore `claim` from the agent `from`, because a third agent's claim takes precedence.
     fn is_superseded(&self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
+        // `rival` is the agent with the strongest claim so far. It counts as the holder only while it is heard.
         let holder = self.live_rival_other_than(now, from, members);
-        if claim.kind.is_active() {
+        if claim.kind.claims_ownership() {
             // A claim of ownership must beat the holder's. The newer epoch wins, and then the greater node name.
             return holder.is_some_and(|holder| {
                 !wins((claim.epoch, from), (holder.claim.epoch, &holder.node))
             });
         }
 
-        // The claim is a release. It is outdated if there is a holder, or if a third agent has claimed a newer epoch,
-        // even one that is no longer alive.
+        // The claim is a release. It is outdated if there is a holder, or if a third agent, alive or not, has claimed a
+        // newer epoch.
         let is_newer_epoch_known = self
             .rival
             .as_ref()
@@ -459,7 +475,7 @@ impl LeaseState {
     }
 
     fn has_active_claim(&self) -> bool {
-        self.own_claim.is_some_and(|own| own.kind.is_active())
+        self.own_claim.is_some_and(|own| own.kind.claims_ownership())
     }
 
     /// Sends this host's claim at least once more.
@@ -467,53 +483,53 @@ impl LeaseState {
         self.transmissions_left = self.transmissions_left.max(1);
     }
 
-    /// Whether all other agents that are heard, except the last holder, have announced that they
-    /// leave a free Lease to others. False if such announcements are off, or too few agents are
-    /// heard.
-    pub(crate) fn has_only_reserves(&self, now: Duration, members: &Members) -> bool {
+    /// Whether all other voting agents that are heard, except the last holder, have announced that they leave a free
+    /// Lease to others. False if such announcements are off, or the agents' messages cannot be relied on
+    /// (`Rule::Strict`).
+    pub(crate) fn do_all_others_defer(&self, now: Duration, members: &Members) -> bool {
         let holder = self.rival.as_ref().map(|rival| &rival.node);
         let mut others = members.delegates().filter(|node| Some(*node) != holder);
-        self.announces_reserve
+        self.announces_deferrals
             && !matches!(members.rule(now, &self.links), Rule::Strict(_))
-            && others.all(|node| self.is_reserve(now, node) || !members.is_live(now, node))
+            && others.all(|node| self.has_deferred(now, node) || !members.is_live(now, node))
     }
 
-    /// Whether an agent that is heard has the API server, and would take a free Lease at once.
+    /// Whether a voting agent (a delegate) is heard that reaches the API server, and has not announced that it leaves a
+    /// free Lease to others. False if such announcements are off.
     pub(crate) fn has_better_owner(&self, now: Duration, members: &Members) -> bool {
         let mut others = members.delegates().filter(|node| members.is_live(now, node));
-        self.announces_reserve
-            && others.any(|node| members.reaches_api(node) && !self.is_reserve(now, node))
+        self.announces_deferrals
+            && others.any(|node| members.reaches_api(node) && !self.has_deferred(now, node))
     }
 
-    pub(super) fn is_reserve(&self, now: Duration, node: &str) -> bool {
-        self.reserves.get(node).is_some_and(|at| now < *at + CLAIM_LIFETIME)
+    /// Whether `node` has recently announced that it leaves a free Lease to others.
+    pub(super) fn has_deferred(&self, now: Duration, node: &str) -> bool {
+        self.deferral_heard_at.get(node).is_some_and(|at| now < *at + CLAIM_LIFETIME)
     }
 
-    /// Whether the holder's kernel may still answer for the VIPs without `successor` being able to
-    /// notice, either by probing the link or by reading the Lease.
-    fn may_holder_answer_unnoticed(
-        &self,
-        now: Duration,
-        successor: &str,
-        members: &Members,
-    ) -> bool {
-        let Some(rival) = &self.rival else { return false };
-        if rival.node == successor || !rival.claim.kind.is_active() {
+    /// Whether the holder may still serve the VIPs although `successor` cannot notice that, either by probing the link
+    /// or by reading the Lease.
+    fn is_holder_hidden_from(&self, now: Duration, successor: &str, members: &Members) -> bool {
+        // `rival` is the other agent with the strongest claim.
+        let Some(holder) = &self.rival else { return false };
+        if holder.node == successor || !holder.claim.kind.claims_ownership() {
             return false;
         }
 
         // A `Held` claim is backed by the Lease object, which the successor can read if it has the API server.
-        let shows_in_lease = rival.claim.kind == ClaimKind::Held && members.reaches_api(successor);
-        let shows_on_link = members.is_heard_on(&rival.node, &self.links);
-        !shows_in_lease && !shows_on_link && now < rival.expiry(self.lease_duration)
+        let shows_in_lease = holder.claim.kind == ClaimKind::Held && members.reaches_api(successor);
+        // If this host has heard the holder on the VIPs' link, a probe of that link can find the holder.
+        let shows_on_link = members.is_heard_on(&holder.node, &self.links);
+        !shows_in_lease && !shows_on_link && now < holder.expiry(self.lease_duration)
     }
 
     pub(super) fn has_claim_to_send(&self) -> bool {
         self.transmissions_left > 0 || self.must_send_veto
     }
 
-    /// Takes this host's statements (claims) about this Lease for the next message to the other agents: a recent
-    /// release, its current claim, its failover delay and a pending veto.
+    /// Takes what this host has to say about this Lease in its next message to the other agents. That is up to four
+    /// statements, each a [`Claim`]: a recent release, its current role, its failover delay, and a veto against another
+    /// agent's takeover.
     pub(super) fn take_outgoing_claims(
         &mut self,
         now: Duration,
@@ -522,9 +538,10 @@ impl LeaseState {
         self.transmissions_left = self.transmissions_left.saturating_sub(1);
         if self.is_claiming(ClaimKind::Kept) {
             // Record when the others were first told that this host keeps the Lease without renewing it.
-            self.kept_announced_at.get_or_insert(now);
+            self.unrenewed_announced_at.get_or_insert(now);
         }
 
+        // A release may be announced only once the kernel has stopped answering for the VIPs.
         let release = match self.ended_tenure {
             Some(ended) if self.may_announce_end && now < ended.at + CLAIM_LIFETIME => {
                 Some(ended.claim)
@@ -541,21 +558,23 @@ impl LeaseState {
     /// The claim with which an owner asks the other agents to tolerate its silence for the failover
     /// delay. It carries milliseconds in place of an epoch.
     fn delay_claim(&self) -> Option<Claim> {
-        // Without a link, successors wait for the whole term anyway.
-        if !self.is_owner() || self.failover_delay.is_zero() || self.links.is_empty() {
+        // Routed VIPs have no interface on which other agents could probe for them. Those agents then wait for a whole
+        // lease duration anyway.
+        let are_vips_routed = self.links.is_empty();
+        if !self.is_owner() || self.failover_delay.is_zero() || are_vips_routed {
             return None;
         }
         let milliseconds = u32::try_from(self.failover_delay.as_millis()).unwrap_or(u32::MAX);
         Some(Claim { kind: ClaimKind::Delay, epoch: milliseconds })
     }
 
-    /// Whether to probe the link for a second owner of a Lease that this host keeps without
-    /// renewing it. An agent that this host does not hear may have taken over if the Lease has
-    /// expired or this host `is_isolated`.
+    /// Whether to probe the link for a second owner of the VIPs. That is needed only while this host serves them
+    /// without renewing the Lease.
     pub(super) fn needs_conflict_probe(&self, now: Duration, is_isolated: bool) -> bool {
-        self.is_claiming(ClaimKind::Kept)
-            && !self.links.is_empty()
-            && (is_isolated || self.confirmed_until <= now)
+        let serves_without_renewing = self.is_claiming(ClaimKind::Kept);
+        let has_lease_expired = self.confirmed_until <= now;
+        let may_have_been_replaced = is_isolated || has_lease_expired;
+        serves_without_renewing && !self.links.is_empty() && may_have_been_replaced
     }
 
     /// Builds a request to probe the link for the Lease's addresses. A probe before a takeover

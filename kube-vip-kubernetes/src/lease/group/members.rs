@@ -1,17 +1,17 @@
 //! Which agents exist, whether they are heard, and what that permits without the API server.
 //!
 //! In a large group, a fixed number of **delegates** send heartbeats, probe holders and form majorities. The other
-//! agents are **quiet**: they listen, and may hold or take a Lease, but their silence means nothing.
+//! agents are **non-voting**: they listen, and may hold or take a Lease, but their silence means nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::lease::claim::{CLAIM_LIFETIME, HEARTBEAT, LeaseId};
 
-/// Odd, so that a quiet agent, which has no vote, needs as many others for a majority as `majority_heard_at` computes.
+/// Odd, so that a non-voting agent needs as many others for a majority as `majority_heard_at` computes.
 pub(super) const DELEGATES: usize = 63;
 
-/// Delegates that hold nothing together send about this many messages per heartbeat, and so do the quiet agents.
+/// Delegates that hold nothing together send about this many messages per heartbeat, and so do the other agents.
 const MESSAGES_PER_HEARTBEAT: usize = 16;
 /// How many silent agents the reason for [`Rule::Strict`] names.
 const MAX_NAMED_AGENTS: usize = 3;
@@ -59,9 +59,9 @@ struct Member {
     /// A time at which its kernel still answered, shortly before it last stopped.
     last_up: Option<Duration>,
     /// It was heard while its kernel seemed down, so the probes are filtered.
-    filters_probes: bool,
+    firewall_drops_probes: bool,
     /// It was down when it was last probed, and has not been heard since.
-    was_down: bool,
+    was_down_when_probing_stopped: bool,
 }
 
 #[derive(Debug)]
@@ -78,18 +78,22 @@ pub(crate) struct Members {
     is_delegate: bool,
     /// The other agents.
     delegates: BTreeMap<String, Member>,
-    quiet: BTreeMap<String, Member>,
+    non_voting: BTreeMap<String, Member>,
 }
 
 impl Member {
+    /// Whether this agent's host ignores probes. That does not count if its messages show that a firewall merely drops
+    /// them.
     fn is_down(&self) -> bool {
-        self.liveness == Liveness::Down && !self.filters_probes
+        self.liveness == Liveness::Down && !self.firewall_drops_probes
     }
 
+    /// Whether this agent was heard within `silence_timeout`, and its host is not down. A host that was down when its
+    /// probing stopped counts as down until its next message.
     fn is_live(&self, now: Duration, silence_timeout: Duration) -> bool {
         self.heard.is_some_and(|heard| now < heard + silence_timeout)
             && !self.is_down()
-            && !self.was_down
+            && !self.was_down_when_probing_stopped
     }
 
     fn is_heard_on(&self, links: &BTreeSet<u32>) -> bool {
@@ -104,7 +108,7 @@ impl Member {
         }
     }
 
-    /// Records a message from this agent. `link` is the interface index if it came as a link-layer frame.
+    /// Records a message that this member has sent. `link` is the interface index if it came as a link-layer frame.
     fn record_message(&mut self, now: Duration, link: Option<u32>, has_api: bool) {
         self.heard = self.heard.max(Some(now));
         self.has_api = has_api;
@@ -112,11 +116,13 @@ impl Member {
             self.links.insert(link, Some(now));
         }
 
-        self.was_down = false;
-        // A host that sends messages while it seems down only filters the probes.
-        self.filters_probes |= self.liveness == Liveness::Down;
+        self.was_down_when_probing_stopped = false;
+        // The message proves that the host is up. So if its probes fail, they are being filtered.
+        self.firewall_drops_probes |= self.liveness == Liveness::Down;
     }
 
+    /// Forgets the interfaces on which this agent has not been heard for twice `silence_timeout`. Those without a time
+    /// were restored from an earlier process, and are kept.
     fn forget_silent_links(&mut self, now: Duration, silence_timeout: Duration) {
         self.links.retain(|_, heard| heard.is_none_or(|heard| now < heard + 2 * silence_timeout));
     }
@@ -124,7 +130,7 @@ impl Member {
 
 impl Members {
     /// Creates the view of an agent that knows no other agents yet. In a large cluster, only `max_delegates` agents
-    /// (the delegates) send regular heartbeats and vote; the others are quiet.
+    /// (the delegates) send regular heartbeats and vote; the others only listen.
     pub(super) fn new(node: String, max_delegates: usize) -> Self {
         Self {
             node,
@@ -138,7 +144,7 @@ impl Members {
             // The only known agent is always a delegate.
             is_delegate: true,
             delegates: BTreeMap::new(),
-            quiet: BTreeMap::new(),
+            non_voting: BTreeMap::new(),
         }
     }
 
@@ -146,33 +152,34 @@ impl Members {
     /// delegates have changed.
     ///
     /// In a large cluster, only the first `max_delegates` agents in a common order are delegates, which send regular
-    /// heartbeats and vote. The others are quiet.
+    /// heartbeats and vote. The others only listen.
     pub(super) fn set(&mut self, members: BTreeMap<String, bool>) -> bool {
         let previous_roster = self.roster();
 
         let own_key = delegate_order(&self.node, /* is_expected */ true);
-        let first_quiet_key = self.first_quiet_key(&members, own_key);
-        self.is_delegate = first_quiet_key.is_none_or(|first_quiet| own_key < first_quiet);
+        let first_non_voting_key = self.first_non_voting_key(&members, own_key);
+        self.is_delegate =
+            first_non_voting_key.is_none_or(|first_non_voting| own_key < first_non_voting);
 
         // Sort the agents into the two maps anew, and keep what is known about each.
-        let mut known = std::mem::take(&mut self.quiet);
+        let mut known = std::mem::take(&mut self.non_voting);
         known.append(&mut self.delegates);
         for (name, is_expected) in members {
             let member = Member { is_expected, ..known.remove(&name).unwrap_or_default() };
             let key = delegate_order(&name, is_expected);
-            if first_quiet_key.is_none_or(|first_quiet| key < first_quiet) {
+            if first_non_voting_key.is_none_or(|first_non_voting| key < first_non_voting) {
                 self.delegates.insert(name, member);
             } else {
-                self.quiet.insert(name, member);
+                self.non_voting.insert(name, member);
             }
         }
 
         self.roster() != previous_roster
     }
 
-    /// Sorts `members` and this agent, and returns the key of the first one that does not vote (a quiet agent). Only
-    /// the first `max_delegates` vote, so it is `None` if there are no more agents than that.
-    fn first_quiet_key(
+    /// Returns the sort key of the first agent without a vote; `None` if all have one. The agents are `members` and
+    /// this one, and the first `max_delegates` of them vote.
+    fn first_non_voting_key(
         &self,
         members: &BTreeMap<String, bool>,
         own_key: DelegateKey,
@@ -193,12 +200,13 @@ impl Members {
         (self.is_delegate, delegates.collect())
     }
 
+    /// Looks up another agent, among both the voting ones (the delegates) and the others.
     fn get(&self, node: &str) -> Option<&Member> {
-        self.delegates.get(node).or_else(|| self.quiet.get(node))
+        self.delegates.get(node).or_else(|| self.non_voting.get(node))
     }
 
     fn get_mut(&mut self, node: &str) -> Option<&mut Member> {
-        self.delegates.get_mut(node).or_else(|| self.quiet.get_mut(node))
+        self.delegates.get_mut(node).or_else(|| self.non_voting.get_mut(node))
     }
 
     /// Restores the indexes of the interfaces on which an earlier process had heard `node`.
@@ -233,9 +241,11 @@ impl Members {
         let had_api = member.has_api;
         let previous_link_count = member.links.len();
 
+        // Only delegates send frequent heartbeats, so a gap in another agent's messages means nothing.
         let ends_silence = member.heard.is_none() || (is_delegate && !was_live);
         if ends_silence {
-            // The agent was silent on all paths, which is no evidence that a particular link has failed.
+            // The agent was silent on all paths, which is no evidence that a particular link has failed. So restart the
+            // timeout of each link.
             member.refresh_links(now);
         }
         member.record_message(now, link, has_api);
@@ -262,10 +272,11 @@ impl Members {
 
         // A host that was down must not count as live merely because it is no longer probed.
         let has_probing_stopped = liveness == Liveness::Unknown;
-        member.was_down = has_probing_stopped && (member.was_down || member.is_down());
+        member.was_down_when_probing_stopped =
+            has_probing_stopped && (member.was_down_when_probing_stopped || member.is_down());
         if liveness != Liveness::Down {
-            // Only a host whose probes fail can be filtering them.
-            member.filters_probes = false;
+            // The flag describes a host whose probes fail although it is up, so it ends when they no longer fail.
+            member.firewall_drops_probes = false;
         }
 
         let previous = std::mem::replace(&mut member.liveness, liveness);
@@ -277,35 +288,43 @@ impl Members {
         self.delegates.keys()
     }
 
-    /// Whether this agent is a delegate.
+    /// Whether this agent has a vote and sends regular heartbeats. In a large cluster, only some agents do.
     pub(crate) fn is_delegate(&self) -> bool {
         self.is_delegate
     }
 
-    pub(crate) fn has_quiet_agents(&self) -> bool {
-        !self.quiet.is_empty()
+    /// Whether the cluster is so large that some other agents have no vote.
+    pub(crate) fn has_non_voting_agents(&self) -> bool {
+        !self.non_voting.is_empty()
     }
 
-    /// The number of other agents.
+    /// The number of other agents, with a vote (the delegates) or without.
     pub(crate) fn len(&self) -> usize {
-        self.delegates.len() + self.quiet.len()
+        self.delegates.len() + self.non_voting.len()
     }
 
-    /// The interval of this agent's heartbeats while it holds no Lease. It grows with the number of
-    /// agents, to bound the total message rate.
+    /// The interval between this agent's heartbeats while it holds no Lease.
+    ///
+    /// Voting agents (the delegates) and the others each have a budget of about `MESSAGES_PER_HEARTBEAT` messages per
+    /// `HEARTBEAT`. So a delegate's interval grows with the number of delegates, and any other agent's with the number
+    /// of all agents.
     pub(super) fn heartbeat(&self) -> Duration {
         if self.is_delegate {
-            HEARTBEAT * self.heartbeat_factor()
+            HEARTBEAT * self.heartbeat_slowdown()
         } else {
             HEARTBEAT * self.len().div_ceil(MESSAGES_PER_HEARTBEAT) as u32
         }
     }
 
+    /// How long another agent may be silent and still count as running. It grows with the heartbeat interval of a large
+    /// cluster.
     fn silence_timeout(&self) -> Duration {
-        CLAIM_LIFETIME * self.heartbeat_factor()
+        CLAIM_LIFETIME * self.heartbeat_slowdown()
     }
 
-    fn heartbeat_factor(&self) -> u32 {
+    /// The factor by which the voting agents (the delegates) lengthen their heartbeat interval, so that together they
+    /// send about `MESSAGES_PER_HEARTBEAT` messages per `HEARTBEAT`.
+    fn heartbeat_slowdown(&self) -> u32 {
         (self.delegates.len() / MESSAGES_PER_HEARTBEAT).max(1) as u32
     }
 
@@ -321,9 +340,12 @@ impl Members {
         self.get(node).is_some_and(|member| member.is_live(now, self.silence_timeout()))
     }
 
-    /// Whether an agent is not heard, although it would be if it ran.
+    /// Whether an agent counts as missing, because it is not heard. Agents without a vote rarely send, so one that is
+    /// expected to run is presumed present.
     pub(super) fn is_absent(&self, now: Duration, node: &str) -> bool {
-        !self.is_live(now, node) && self.quiet.get(node).is_none_or(|member| !member.is_expected)
+        let is_presumed_present =
+            self.non_voting.get(node).is_some_and(|member| member.is_expected);
+        !self.is_live(now, node) && !is_presumed_present
     }
 
     /// Whether the node's kernel has stopped answering.
@@ -340,9 +362,10 @@ impl Members {
     }
 
     /// Whether only messages can show that the node is alive.
-    pub(crate) fn lacks_probes(&self, node: &str) -> bool {
-        self.get(node)
-            .is_none_or(|member| member.liveness == Liveness::Unknown || member.filters_probes)
+    pub(crate) fn cannot_probe(&self, node: &str) -> bool {
+        self.get(node).is_none_or(|member| {
+            member.liveness == Liveness::Unknown || member.firewall_drops_probes
+        })
     }
 
     pub(crate) fn is_heard_on(&self, node: &str, links: &BTreeSet<u32>) -> bool {
@@ -358,18 +381,19 @@ impl Members {
         others.any(|(_, member)| member.has_api && member.is_live(now, self.silence_timeout()))
     }
 
-    /// The last proof that this host receives.
-    pub(crate) fn network_heard(&self) -> Option<Duration> {
+    /// When this host last received an agent's message, or any other host's frame on the link.
+    pub(crate) fn last_received_at(&self) -> Option<Duration> {
         self.last_message.max(self.link_heard_at)
     }
 
-    /// When another agent or the gateway was last heard. Any other host may be cut off together with this one.
+    /// When another agent or the gateway was last heard, which shows that this host is not cut off. Other hosts do not
+    /// count, because they may be cut off together with this one.
     pub(crate) fn witness_heard(&self) -> Option<Duration> {
         self.last_message.max(self.gateway_heard_at)
     }
 
-    /// Whether a delegate that should run is not heard.
-    pub(super) fn misses_voters(&self, now: Duration) -> bool {
+    /// Whether any agent that counts towards a majority has fallen silent.
+    pub(super) fn is_any_voter_silent(&self, now: Duration) -> bool {
         self.voters(now).any(|(_, member)| !member.is_live(now, self.silence_timeout()))
     }
 
@@ -379,7 +403,7 @@ impl Members {
 
     /// This host's zero-based position in the order in which agents take over `lease` from `holder`. All agents derive
     /// that order from a score, a hash of the Lease and the node name, and the highest goes first. Delegates (the
-    /// voting agents of a large cluster) come before all other, quiet agents.
+    /// voting agents of a large cluster) come before all others.
     pub(crate) fn rank(&self, now: Duration, lease: LeaseId, holder: Option<&str>) -> usize {
         let own_score = lease.score(&self.node);
         let live_delegates = self.delegates.iter().filter(|(name, member)| {
@@ -389,21 +413,21 @@ impl Members {
         if self.is_delegate {
             live_delegates.filter(|(name, _)| lease.score(name) > own_score).count()
         } else {
-            live_delegates.count() + self.estimate_quiet_agents_above(own_score)
+            live_delegates.count() + self.estimate_non_voting_above(own_score)
         }
     }
 
-    /// Estimates how many quiet agents have a higher score than `score`, without computing theirs. Scores are uniform
-    /// over `u64`, so that is the share of the range above `score`, times the number of quiet agents including this
-    /// one.
-    fn estimate_quiet_agents_above(&self, score: u64) -> usize {
+    /// Estimates how many agents without a vote come before this one in the order of takeover, without computing their
+    /// scores. A score is a hash that is uniform over `u64`, and the highest goes first.
+    fn estimate_non_voting_above(&self, score: u64) -> usize {
         let scores_above = u128::from(u64::MAX - score);
-        let quiet_agents = self.quiet.len() as u128 + 1;
-        ((scores_above * quiet_agents) >> u64::BITS) as usize
+        let non_voting_agents = self.non_voting.len() as u128 + 1;
+        // The shift divides by the number of possible scores, 2^64.
+        ((scores_above * non_voting_agents) >> u64::BITS) as usize
     }
 
-    /// The other agents that count towards a majority: the delegates that are expected to run, or
-    /// are heard anyway.
+    /// The other agents that count towards a majority. Of those with a vote (`delegates`), these are the ones that are
+    /// expected to run, or are heard anyway.
     fn voters(&self, now: Duration) -> impl Iterator<Item = (&String, &Member)> {
         let silence_timeout = self.silence_timeout();
         self.delegates
@@ -411,16 +435,17 @@ impl Members {
             .filter(move |(_, member)| member.is_expected || member.is_live(now, silence_timeout))
     }
 
-    /// The latest time since which enough other agents have been heard to form a majority with this
-    /// host. `None` if that has never happened, or no other agent has a vote.
+    /// When this host last heard a majority: of the most recently heard voters that form one with this host, the time
+    /// of the oldest. `None` if too few have ever been heard, or no other agent has a vote.
     fn majority_heard_at(&self, now: Duration) -> Option<Duration> {
         let mut heard: Vec<_> = self.voters(now).map(|(_, member)| member.heard).collect();
         // Most recent first.
         heard.sort_unstable_by(|one, other| other.cmp(one));
 
+        // With this host, half of the others (rounded up) are a majority.
         let others_needed = heard.len().div_ceil(2);
         let last_needed = others_needed.checked_sub(1)?;
-        *heard.get(last_needed)?
+        heard.get(last_needed).copied().flatten()
     }
 
     /// Chooses how the owner of the VIPs on the interfaces `links` is decided while the API server is unreachable. In
@@ -430,13 +455,13 @@ impl Members {
         if let Some(reason) = &self.strict_reason {
             return Rule::Strict(reason.clone());
         }
-        // Only the voters count for this and for a majority. They are the delegates that are expected to run, or heard.
+        // This host is alone if no other agent with a vote is expected to run, or heard.
         if self.voters(now).next().is_none() {
             return Rule::Alone;
         }
 
-        // Any agent can verify the link, including those without a vote (`quiet`).
-        let mut agents = self.delegates.values().chain(self.quiet.values());
+        // Any agent can verify the link, including those without a vote.
+        let mut agents = self.delegates.values().chain(self.non_voting.values());
         if !links.is_empty() && agents.any(|member| member.is_heard_on(links)) {
             return Rule::Link;
         }
@@ -456,29 +481,34 @@ impl Members {
         ))
     }
 
-    /// The time from which an owner that cannot renew its Lease may count a new term: the last
-    /// evidence that it is still connected. `None` if it may not extend its term.
-    ///
-    /// Even on a shared link, that needs some sign that this host still receives. An owner that can
-    /// only send would otherwise attract clients with its announcements for ever.
+    /// When this host last had evidence that it is connected. An owner that cannot renew its Lease counts its next
+    /// deadline from then. `None` if it may not extend its deadline.
     pub(crate) fn last_connected_at(
         &self,
         now: Duration,
         links: &BTreeSet<u32>,
     ) -> Option<Duration> {
         match self.rule(now, links) {
+            // There is no other agent.
             Rule::Alone => Some(now),
-            Rule::Link => self.network_heard(),
+            // The agents share the VIPs' link. Some traffic must still arrive: an owner that can only send would
+            // attract clients with its announcements for ever.
+            Rule::Link => self.last_received_at(),
+            // No shared link is known, so a majority must be heard.
             Rule::Majority | Rule::UnverifiedLink => self.majority_heard_at(now),
+            // Ownership ends with the Lease.
             Rule::Strict(_) => None,
         }
     }
 }
 
-/// The sort key that selects the delegates. All agents compute the same order, in which a new node displaces at most
-/// one delegate.
-fn delegate_order(name: &str, is_expected: bool) -> DelegateKey {
-    (!is_expected, LeaseId(0).score(name))
+/// The sort key that selects the agents with a vote (the delegates) in a large cluster: those that are expected to run
+/// come first, and then a hash of the name decides. All agents compute the same order, in which a new node displaces at
+/// most one delegate.
+fn delegate_order(name: &str, is_expected_to_run: bool) -> DelegateKey {
+    // `score` hashes the name, with the Lease ID as its seed.
+    let name_hash = LeaseId(0).score(name);
+    (!is_expected_to_run, name_hash)
 }
 
 #[cfg(test)]
@@ -506,11 +536,11 @@ mod tests {
             members.set(all().filter(|it| it != node).map(|it| (it, true)).collect());
             members
         };
-        let quiet = view("n0");
-        assert_eq!((quiet.is_delegate(), quiet.delegates().count()), (false, DELEGATES));
-        let delegate = view(quiet.delegates().next().unwrap());
-        assert!(delegate.is_delegate() && delegate.delegates().eq(quiet.delegates().skip(1)));
+        let non_voting = view("n0");
+        assert_eq!((non_voting.is_delegate(), non_voting.delegates().count()), (false, DELEGATES));
+        let delegate = view(non_voting.delegates().next().unwrap());
+        assert!(delegate.is_delegate() && delegate.delegates().eq(non_voting.delegates().skip(1)));
         let rate = |count: usize, it: &Members| count as f64 / it.heartbeat().as_secs_f64();
-        assert!(rate(DELEGATES, &delegate) + rate(5000 - DELEGATES, &quiet) < 40.0);
+        assert!(rate(DELEGATES, &delegate) + rate(5000 - DELEGATES, &non_voting) < 40.0);
     }
 }

@@ -28,7 +28,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A holder whose probes go unanswered sends this many messages. If only one direction has failed, they reach its
 /// successor in time.
-const SIGNS_OF_LIFE: u8 = 12;
+const LIVENESS_BURST_MESSAGES: u8 = 12;
 
 /// The message interval of a host that keeps a Lease while agents are missing. It bounds the overlap after a partition.
 const SEARCH_INTERVAL: Duration = BEAT;
@@ -59,12 +59,12 @@ pub struct Group {
     requested_checks: BTreeSet<LeaseId>,
     /// Leases that wait for [`Self::caught_up`], and the first time that one waits for.
     listening_takeovers: BTreeSet<LeaseId>,
-    next_catch_up: Duration,
+    catch_up_due_at: Duration,
     /// How many more messages to send in quick succession, even without a changed claim.
     burst_messages_left: u8,
     next_heartbeat: Duration,
     next_message_allowed_at: Duration,
-    next_search: Duration,
+    next_search_at: Duration,
     next_conflict_probe_at: Duration,
     last_probed_lease: LeaseId,
     last_active: Duration,
@@ -76,7 +76,8 @@ pub struct Group {
 }
 
 impl Group {
-    /// A group of one. Keeping is off until [`Self::set_obstacle`] clears the obstacle.
+    /// Creates a group whose only agent is `node`. Ownership ends with the Lease until [`Self::set_obstacle`] is called
+    /// with `None`.
     pub fn new(node: String) -> Self {
         Self::with_delegates(node, DELEGATES)
     }
@@ -92,11 +93,11 @@ impl Group {
             leases_to_announce: BTreeSet::new(),
             requested_checks: BTreeSet::new(),
             listening_takeovers: BTreeSet::new(),
-            next_catch_up: Duration::MAX,
+            catch_up_due_at: Duration::MAX,
             burst_messages_left: 0,
             next_heartbeat: Duration::ZERO,
             next_message_allowed_at: Duration::ZERO,
-            next_search: Duration::MAX,
+            next_search_at: Duration::MAX,
             next_conflict_probe_at: Duration::ZERO,
             last_probed_lease: LeaseId(0),
             last_active: Duration::ZERO,
@@ -106,12 +107,13 @@ impl Group {
         }
     }
 
-    /// Sets the other agents by node name, each with whether it is expected to run. If that changes
-    /// who votes (the delegates), all elections are re-evaluated, and a delegate sends a heartbeat
-    /// at once.
+    /// Sets the other agents by node name, each with whether it is expected to run. If that changes who votes, all
+    /// elections are re-evaluated, and this host sends a heartbeat at once if it has a vote.
     pub fn set_members(&mut self, members: BTreeMap<String, bool>) {
-        if self.members.set(members) {
-            if self.members.is_delegate() {
+        let have_voters_changed = self.members.set(members);
+        if have_voters_changed {
+            let has_vote = self.members.is_delegate();
+            if has_vote {
                 self.next_heartbeat = Duration::ZERO;
             }
             self.wake_all_elections();
@@ -123,11 +125,11 @@ impl Group {
         self.members.is_delegate()
     }
 
-    /// Sets or clears the reason why Leases must not be kept without the API server: some agent
-    /// would not learn that the owner still answers.
-    pub fn set_obstacle(&mut self, obstacle: Option<String>) {
-        if self.members.strict_reason != obstacle {
-            self.members.strict_reason = obstacle;
+    /// Forbids (`Some`) or allows (`None`) keeping Leases while the API server is unreachable. `strict_reason` says why
+    /// that is unsafe, as when some agent cannot receive the owner's messages.
+    pub fn set_obstacle(&mut self, strict_reason: Option<String>) {
+        if self.members.strict_reason != strict_reason {
+            self.members.strict_reason = strict_reason;
             self.wake_all_elections();
         }
     }
@@ -161,43 +163,50 @@ impl Group {
         }
     }
 
-    /// Whether every other voting agent that is heard has announced itself as a reserve, meaning
-    /// that it would be a poor owner of `lease`.
+    /// Whether all other voting agents that are heard have announced that they leave `lease` to others (as reserves).
     pub fn are_all_reserves(&self, now: Duration, lease: LeaseId) -> bool {
         let Some(lease_state) = self.lease_states.get(&lease) else { return false };
-        let mut others = self.members.delegates().filter(|node| self.members.is_live(now, node));
-        others.all(|node| lease_state.is_reserve(now, node))
+        let other_voters = self.members.delegates();
+        let mut others = other_voters.filter(|node| self.members.is_live(now, node));
+        others.all(|node| lease_state.has_deferred(now, node))
     }
 
-    /// How long the Lease's owner, be it this host or another, has asked the agents to tolerate its
-    /// silence before they take over. `None` without such a delay, or if the VIPs are routed.
+    /// How long the Lease's owner, be it this host or another, has asked the agents to wait before they take over,
+    /// should it fall silent. `None` without such a delay, or if the VIPs are routed, and so have no interfaces
+    /// (`links`).
     pub fn failover_delay(&self, lease: LeaseId) -> Option<Duration> {
         let lease_state =
             self.lease_states.get(&lease).filter(|lease_state| !lease_state.links.is_empty())?;
         let delay = if lease_state.is_owner() {
             lease_state.failover_delay
         } else {
-            lease_state.rival.as_ref()?.failover_delay()
+            let other_owner = lease_state.rival.as_ref()?;
+            other_owner.failover_delay()
         };
         (!delay.is_zero()).then_some(delay)
     }
 
-    /// Whether another agent has the API server and would take the Lease at once; `None` if agents are not heard.
+    /// Whether another agent would make a better owner than this host, because it reaches the API server and would take
+    /// the Lease at once. `None` if that is unknown.
     pub fn has_better_owner(&self, now: Duration, lease: LeaseId) -> Option<bool> {
         let lease_state = self.lease_states.get(&lease)?;
         match self.members.rule(now, &lease_state.links) {
+            // There is no other agent, or the agents' messages cannot be relied on.
             Rule::Alone | Rule::Strict(_) => None,
             _ => Some(lease_state.has_better_owner(now, &self.members)),
         }
     }
 
-    /// Makes the agents tell each other whether they wait for a Lease, so that they do not all wait for each other.
+    /// Makes this host announce when it is only a reserve for `lease`, meaning that it lets other hosts go first. If
+    /// all agents are reserves, they can then skip that wait.
     pub fn announce_reserves(&mut self, lease: LeaseId) {
-        self.lease_state_mut(lease).announces_reserve = true;
+        self.lease_state_mut(lease).announces_deferrals = true;
     }
 
     /// Stops claiming a Lease, without releasing it.
     pub(super) fn leave(&mut self, lease: LeaseId) {
+        // Keep the Lease's state long enough to repeat a pending release, counting from when the next message may be
+        // sent.
         let expires = self.next_message_allowed_at + CLAIM_LIFETIME;
         self.lease_state_mut(lease).leave(expires);
     }
@@ -222,9 +231,10 @@ impl Group {
         lease_state.expires = Some(now + UNUSED_LIFETIME);
     }
 
-    /// Continues from an earlier process on this host, whose [`Self::api_failed`] was `since`.
-    pub fn restore_outage(&mut self, since: Option<Duration>) {
-        self.inherited_outage = since;
+    /// Restores the time at which the API server outage began, as an earlier process on this host got it from
+    /// [`Self::api_failed`].
+    pub fn restore_outage(&mut self, outage_start: Option<Duration>) {
+        self.inherited_outage = outage_start;
     }
 
     /// The state to save for [`Self::restore`]: each Lease with its newest epoch, and whether this
@@ -242,12 +252,11 @@ impl Group {
     /// applies its claims to Leases. `link` is the interface index if the message came as a
     /// link-layer frame.
     pub fn receive(&mut self, now: Duration, from: &str, link: Option<u32>, message: &Message) {
-        // Use the earliest time at which the message can have arrived: it may have been queued during a pause of this
-        // process.
-        let earliest_arrival = self.note_activity(now);
+        // The message may have been queued during a pause of this process.
+        let earliest_arrival = self.track_process_pauses(now);
         let was_absent = self.members.is_absent(now, from);
-        // The result is true if a voting agent has reappeared, or its links or its access to the API server have
-        // changed.
+        // A voting agent that has reappeared, or whose links or access to the API server have changed, affects all
+        // elections.
         let Some(must_reevaluate) =
             self.members.hear(earliest_arrival, from, link, message.has_api)
         else {
@@ -258,7 +267,8 @@ impl Group {
         if must_reevaluate {
             self.wake_all_elections();
         }
-        // An agent that has just appeared must learn soon which Leases this host holds.
+        // An agent that has just appeared must learn which Leases this host holds. So send the next heartbeat as early
+        // as the rate limit allows.
         if was_absent && self.holds_any() {
             self.next_heartbeat = self.next_heartbeat.min(self.next_message_allowed_at);
         }
@@ -272,10 +282,11 @@ impl Group {
     /// that has no such state yet is remembered for later.
     fn hear_claim(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
         if claim.kind == ClaimKind::Kept {
-            // The sender still answers for the VIPs although it cannot renew the Lease, and may not know that the Lease
-            // was deleted. So track the Lease for a while, even if this host has no election for it.
+            // The sender serves the VIPs without the API server. Its Lease may have been deleted meanwhile, so this
+            // host may have no election for it. Track the claim anyway.
             let lease_state =
                 self.lease_states.entry(lease).or_insert_with(LeaseState::without_election);
+            // Only state without an election has an expiry time.
             if let Some(expires) = &mut lease_state.expires {
                 *expires = now + UNUSED_LIFETIME;
             }
@@ -303,24 +314,24 @@ impl Group {
         };
 
         if liveness == Liveness::Down && self.holds_any() {
-            // The node may be alive and consider this host down in turn. If only one direction has failed, a burst of
-            // messages keeps it from taking over this host's Leases.
-            self.burst_messages_left = SIGNS_OF_LIFE;
+            // The node may be alive, with only one direction of the network broken, and consider this host down in
+            // turn. A burst of messages then keeps the node from taking over this host's Leases.
+            self.burst_messages_left = LIVENESS_BURST_MESSAGES;
         }
         if liveness == Liveness::Down || previous == Liveness::Down {
             self.wake_all_elections();
         }
     }
 
-    /// The nodes that this host should probe. It probes a Lease's holder if it is a likely successor. If it holds a
-    /// Lease itself, it also probes all voting agents (the delegates).
+    /// The nodes that this host should probe: the holder of each Lease that this host is likely to take over next. If
+    /// this host holds a Lease itself, the result also has all voting agents (the delegates).
     pub fn monitored(&self) -> BTreeSet<String> {
         let mut nodes: BTreeSet<&String> = BTreeSet::new();
         for lease_state in self.lease_states.values() {
-            // The rival is the other agent with the strongest claim to the Lease.
+            // The holder is the other agent with the strongest claim (`rival`), unless it has released the Lease.
             if lease_state.probes_holder
                 && let Some(holder) = &lease_state.rival
-                && holder.claim.kind.is_active()
+                && holder.claim.kind.claims_ownership()
             {
                 nodes.insert(&holder.node);
             }
@@ -337,12 +348,13 @@ impl Group {
     /// A heartbeat has this host's claims to all Leases. Between heartbeats, messages carry only changed claims (the
     /// news), or search for missing agents while this host keeps a Lease without the API server.
     pub fn poll(&mut self, now: Duration) -> Option<Message> {
-        self.note_activity(now);
+        self.track_process_pauses(now);
+        // Drop old claims to Leases that this host does not know yet.
         self.early_claims.expire(now);
 
         let is_heartbeat_due = self.next_heartbeat <= now;
         let is_news_due = self.has_news() && self.next_message_allowed_at <= now;
-        let is_search_due = self.next_search <= now;
+        let is_search_due = self.next_search_at <= now;
         if !is_heartbeat_due && !is_news_due && !is_search_due {
             return None;
         }
@@ -351,22 +363,23 @@ impl Group {
         if is_heartbeat_due {
             self.forget_unused_leases(now);
             leases.extend(self.lease_states.keys());
-            self.next_heartbeat = now + self.members.heartbeat();
+            let heartbeat_interval = self.members.heartbeat();
+            self.next_heartbeat = now + heartbeat_interval;
         }
 
         let claims = self.take_outgoing_claims(leases, now);
         self.schedule_next_message(now);
-        Some(Message { has_api: self.offers_api(), claims })
+        Some(Message { has_api: self.is_eligible_with_api(), claims })
     }
 
-    /// Drops the expired state of Leases that this host has no election for.
+    /// Drops the Lease states that have expired. A state has no expiry time while an election on this host uses it.
     fn forget_unused_leases(&mut self, now: Duration) {
         self.lease_states
             .retain(|_, lease_state| lease_state.expires.is_none_or(|expires| now < expires));
     }
 
-    /// Counts a message that is sent `now`, and sets three timers: the earliest time for any news, the next heartbeat,
-    /// and the next search for missing agents.
+    /// Counts a message that is sent `now`, and sets three timers: the earliest time for the next message, the next
+    /// heartbeat, and the next search for missing agents.
     fn schedule_next_message(&mut self, now: Duration) {
         self.burst_messages_left = self.burst_messages_left.saturating_sub(1);
         self.next_message_allowed_at = now + REPEAT_INTERVAL;
@@ -383,9 +396,11 @@ impl Group {
 
         // An owner without the API server sends more often while agents are missing, since one of them may have taken
         // over.
-        let owns_without_renewal = self.kept() > 0;
-        let seeks_missing_agents = owns_without_renewal && self.members.misses_voters(now);
-        self.next_search = if seeks_missing_agents { now + SEARCH_INTERVAL } else { Duration::MAX };
+        let unrenewed_lease_count = self.kept();
+        let owns_without_renewal = unrenewed_lease_count > 0;
+        let seeks_missing_agents = owns_without_renewal && self.members.is_any_voter_silent(now);
+        self.next_search_at =
+            if seeks_missing_agents { now + SEARCH_INTERVAL } else { Duration::MAX };
     }
 
     /// Collects this agent's claims to `leases` for an outgoing message. Claims that must be
@@ -407,40 +422,43 @@ impl Group {
             if lease_state.is_claiming(ClaimKind::Taking) {
                 let is_first_message = lease_state.contest.mark_sent();
                 if is_first_message {
-                    // The listening period begins once the I/O task reports that the message has left (`caught_up`).
-                    // Make that report due at once.
+                    // The listening period begins only once the message has really been sent. The I/O task reports that
+                    // by calling `caught_up`; a time in the past makes that call due at once.
                     self.listening_takeovers.insert(lease);
-                    self.next_catch_up = Duration::ZERO;
+                    self.catch_up_due_at = Duration::ZERO;
                 }
             }
         }
         claims
     }
 
-    /// Brings the next heartbeat forward to `time`, unless the cluster's size has slowed the heartbeats.
+    /// Brings the next heartbeat forward to `time`, so that it can share a wake-up with the caller's other timers. Does
+    /// nothing if the cluster's size has slowed the heartbeats.
     pub fn align_heartbeat(&mut self, time: Duration) {
-        if self.members.heartbeat() == HEARTBEAT {
+        let has_normal_interval = self.members.heartbeat() == HEARTBEAT;
+        if has_normal_interval {
             self.next_heartbeat = self.next_heartbeat.min(time);
         }
     }
 
-    /// Whether a takeover waits for [`Self::caught_up`].
+    /// Whether it is time for the caller to send all outgoing messages, read all incoming ones, and then call
+    /// [`Self::caught_up`]. A takeover waits for that call.
     pub fn must_catch_up(&self, now: Duration) -> bool {
-        self.next_catch_up <= now
+        self.catch_up_due_at <= now
     }
 
     /// Reports that all outgoing messages were sent before `as_of`, and all that had arrived by then have been read.
     ///
-    /// A takeover listens for competing claims for a while. That period ends by `as_of` and not by a timer, so that no
-    /// competing claim is still unread. Wakes the elections whose period is over, and schedules the next report for the
-    /// others.
+    /// A takeover listens for competing claims for a while. Only this call ends that period, because a timer could fire
+    /// while such a claim is still unread. Wakes the elections whose period is over, and sets when this must be called
+    /// again for the others.
     pub fn caught_up(&mut self, as_of: Duration) {
-        self.next_catch_up = Duration::MAX;
+        self.catch_up_due_at = Duration::MAX;
         self.listening_takeovers.retain(|lease| {
             if let Some(lease_state) = self.lease_states.get_mut(lease)
                 && let Some(listening_until) = lease_state.contest.advance_listening(as_of)
             {
-                self.next_catch_up = self.next_catch_up.min(listening_until);
+                self.catch_up_due_at = self.catch_up_due_at.min(listening_until);
                 return true;
             }
 
@@ -468,9 +486,10 @@ impl Group {
         checks
     }
 
-    /// Adds link probes that look for a second owner of this host's VIPs. They cover the Leases that this host keeps
-    /// without the API server, at most `MAX_CONFLICT_PROBES` at a time, round-robin.
-    fn add_conflict_probes(&mut self, now: Duration, checks: &mut Vec<CheckRequest>) {
+    /// Adds link probes to `probes` that look for a second owner of this host's VIPs. They cover the Leases that this
+    /// host keeps without the API server, at most `MAX_CONFLICT_PROBES` at a time, round-robin.
+    fn add_conflict_probes(&mut self, now: Duration, probes: &mut Vec<CheckRequest>) {
+        // A host that hears no other agent probes even before its Leases have expired.
         let is_isolated = self.members.is_isolated(now);
 
         // Start after the Lease that was probed last, and wrap around.
@@ -482,13 +501,13 @@ impl Group {
         let due = all_leases
             .filter(|(_, lease_state)| lease_state.needs_conflict_probe(now, is_isolated));
         for (lease, lease_state) in due.take(MAX_CONFLICT_PROBES) {
-            checks.push(lease_state.check_request(*lease, /* is_periodic */ true));
+            probes.push(lease_state.check_request(*lease, /* is_periodic */ true));
             self.last_probed_lease = *lease;
         }
     }
 
-    /// Reports the result of probing the link for a Lease's addresses: `responder` is who answered,
-    /// if anyone did. The result is ignored if one of a probe that `started` later is known.
+    /// Records the result of probing the link for a Lease's addresses. `started` is when the probe began, and
+    /// `responder` is who answered, if anyone did. The result of a newer probe is never overwritten.
     pub fn checked(&mut self, lease: LeaseId, started: Duration, responder: Option<Responder>) {
         let Some(lease_state) = self.lease_states.get_mut(&lease) else { return };
         if lease_state.last_link_probe.is_none_or(|last| last.started <= started) {
@@ -497,8 +516,8 @@ impl Group {
         }
     }
 
-    /// Reports that some other host's frame has arrived during or after a link probe, which proves
-    /// that this host can receive. Wakes the elections, unless another frame came shortly before.
+    /// Records that a frame of some other host has arrived, which proves that this host can receive. Elections may be
+    /// waiting for that proof, so they are woken, unless another frame came shortly before.
     pub fn hear_link(&mut self, now: Duration) {
         let last = self.members.link_heard_at.replace(now);
         if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
@@ -516,15 +535,23 @@ impl Group {
         }
     }
 
-    /// When [`Self::poll`], [`Self::take_checks`] or [`Self::caught_up`] is due.
+    /// Returns the deadline, as time since boot, for the next call of [`Self::poll`], [`Self::take_checks`] or
+    /// [`Self::caught_up`].
     pub fn wake(&self) -> Duration {
         if !self.requested_checks.is_empty() {
             return Duration::ZERO;
         }
-        let message = if self.has_news() { self.next_message_allowed_at } else { Duration::MAX };
-        [self.next_heartbeat, self.next_conflict_probe_at, self.next_search, self.next_catch_up]
-            .into_iter()
-            .fold(message, Duration::min)
+        // A message with changed claims (news) is due as soon as the rate limit allows.
+        let pending_message_at =
+            if self.has_news() { self.next_message_allowed_at } else { Duration::MAX };
+        [
+            self.next_heartbeat,
+            self.next_conflict_probe_at,
+            self.next_search_at,
+            self.catch_up_due_at,
+        ]
+        .into_iter()
+        .fold(pending_message_at, Duration::min)
     }
 
     /// The Leases whose candidates must get [`Event::Wake`](super::Event::Wake).
@@ -548,19 +575,22 @@ impl Group {
         !self.leases_to_announce.is_empty() || self.burst_messages_left > 0
     }
 
-    /// Whether this host answers under any Lease.
+    /// Whether this host serves the VIPs of any Lease.
     pub fn holds_any(&self) -> bool {
         self.lease_states.values().any(LeaseState::is_owner)
     }
 
-    /// Whether `node` was the last agent to claim some Lease that this host does not own.
+    /// Whether the claims show `node` as the holder of some Lease that this host does not own: it has the strongest
+    /// claim, and has not released the Lease.
     pub fn is_holder(&self, node: &str) -> bool {
-        let followed = self.lease_states.values().filter(|lease_state| !lease_state.is_owner());
-        let mut rivals = followed.filter_map(|lease_state| lease_state.rival.as_ref());
-        rivals.any(|rival| rival.node == node && rival.claim.kind.is_active())
+        let not_owned = self.lease_states.values().filter(|lease_state| !lease_state.is_owner());
+        let mut strongest_claimants =
+            not_owned.filter_map(|lease_state| lease_state.rival.as_ref());
+        strongest_claimants
+            .any(|claimant| claimant.node == node && claimant.claim.kind.claims_ownership())
     }
 
-    /// The number of Leases that this host owns without a current record.
+    /// The number of Leases whose VIPs this host serves although it cannot renew them, as during an API server outage.
     pub fn kept(&self) -> usize {
         self.lease_states
             .values()
@@ -578,8 +608,8 @@ impl Group {
         })
     }
 
-    /// When this host's API server outage began, possibly before a restart. `None` if the requests
-    /// for some Lease succeed, or none has failed.
+    /// Returns the time at which this host's API server outage began, possibly before a restart. `None` if no request
+    /// has failed, or if any election still reaches the API server.
     pub fn api_failed(&self) -> Option<Duration> {
         if self.has_api() {
             return None;
@@ -592,12 +622,13 @@ impl Group {
         Some(self.inherited_outage.unwrap_or(since))
     }
 
-    /// Whether another agent that is heard reaches the API server.
+    /// Whether another running agent reports that it reaches the API server.
     pub fn peer_has_api(&self, now: Duration) -> bool {
-        self.members.any_other_has_api(now, None)
+        self.members.any_other_has_api(now, /* except */ None)
     }
 
-    /// Whether an agent is heard without the API server, while this one reaches it.
+    /// Whether the running agent `node` has lost the API server while this host still reaches it. That agent's view of
+    /// the cluster may then be outdated.
     #[doc(hidden)]
     pub fn is_outdated(&self, now: Duration, node: &str) -> bool {
         self.has_api() && self.members.is_live(now, node) && !self.members.reaches_api(node)
@@ -608,22 +639,23 @@ impl Group {
         self.members.is_live(now, node)
     }
 
-    /// Whether an agent is not heard, although it would be if it ran.
+    /// Whether the agent `node` is missing: its messages are expected, but do not arrive.
     pub fn misses(&self, now: Duration, node: &str) -> bool {
         self.members.is_absent(now, node)
     }
 
-    /// A monitored agent that is heard although its kernel answers no probes, so that its failure is noticed late.
+    /// Finds a monitored agent for which probing does not work: its messages arrive, but its host answers no probes. A
+    /// failure of that host would be noticed late.
     pub fn unprobed(&self, now: Duration) -> Option<String> {
         let mut monitored = self.monitored().into_iter();
-        monitored.find(|node| self.hears(now, node) && self.members.lacks_probes(node))
+        monitored.find(|node| self.hears(now, node) && self.members.cannot_probe(node))
     }
 
     /// How ownership is decided while the API server is unreachable. The rule depends on a Lease's
     /// interfaces, so this returns the weakest among this host's Leases.
     pub fn rule(&self, now: Duration) -> Rule {
-        // A holder that exchanges no messages forces `Strict`. A reason that is set already takes precedence, and is
-        // returned below.
+        // A Lease's holder may be foreign to the group, and so exchange no messages. Ownership must then end with the
+        // Lease (`Strict`). A reason that is set already takes precedence, and is returned below.
         if self.members.strict_reason.is_none()
             && self.lease_states.values().any(|lease_state| lease_state.has_foreign_holder)
         {
@@ -632,7 +664,7 @@ impl Group {
             return Rule::Strict(reason.to_owned());
         }
 
-        // Only the state of a Lease without an election has an expiry time.
+        // The state of a Lease that an election uses never expires.
         let leases_in_use =
             self.lease_states.values().filter(|lease_state| lease_state.expires.is_none());
         let link_sets: BTreeSet<_> = leases_in_use.map(|lease_state| &lease_state.links).collect();
@@ -641,9 +673,9 @@ impl Group {
         weakest.unwrap_or_else(|| self.members.rule(now, &BTreeSet::new()))
     }
 
-    /// Records that the process is running, in order to detect pauses. Returns `now`, or the start of a pause that has
-    /// just ended: a message that is read now may have been queued since then.
-    fn note_activity(&mut self, now: Duration) -> Duration {
+    /// Records that the process is running, in order to detect pauses. Returns the earliest time at which a message
+    /// that is read `now` can have arrived: the start of a pause that has just ended, or else `now`.
+    fn track_process_pauses(&mut self, now: Duration) -> Duration {
         let last_active = std::mem::replace(&mut self.last_active, now);
         if last_active + PAUSE_THRESHOLD < now {
             // The pause counts until the messages that have queued up during it have been read.
@@ -651,17 +683,19 @@ impl Group {
             self.last_pause = last_active..backlog_read_at;
         }
 
-        // `last_active` starts at zero, so the gap before the very first call is no real pause.
+        // The gap before the very first call looks like a pause that began at time zero, but is none.
         let is_startup = self.last_pause.start.is_zero();
         if self.last_pause.contains(&now) && !is_startup { self.last_pause.start } else { now }
     }
 
+    /// Whether this host reaches the API server, according to the election for any Lease.
     fn has_api(&self) -> bool {
         self.lease_states.values().any(|lease_state| lease_state.has_api)
     }
 
-    fn offers_api(&self) -> bool {
-        self.lease_states.values().any(LeaseState::offers_api)
+    /// Whether this host reaches the API server and may hold some Lease. Its messages tell the other agents so.
+    fn is_eligible_with_api(&self) -> bool {
+        self.lease_states.values().any(LeaseState::is_eligible_with_api)
     }
 
     fn wake_all_elections(&mut self) {
@@ -687,14 +721,14 @@ impl Group {
             .or_insert_with(|| self.early_claims.new_lease_state(lease, &self.members));
         // The state must not expire while an election uses it.
         lease_state.expires = None;
-        // This host "offers the API" if it reaches the API server and is eligible for the Lease.
-        let offered_api = lease_state.offers_api();
-        let probed_holder = lease_state.probes_holder;
+        // Remember these two, to detect whether the step changes them.
+        let was_eligible_with_api = lease_state.is_eligible_with_api();
+        let was_probing_holder = lease_state.probes_holder;
 
         let result = step(lease_state, &self.members);
 
         // Becoming or ceasing to be a likely successor changes which hosts this one probes.
-        self.has_new_probe_targets |= lease_state.probes_holder != probed_holder;
+        self.has_new_probe_targets |= lease_state.probes_holder != was_probing_holder;
         if lease_state.has_api {
             // An API outage that began before this process started is over.
             self.inherited_outage = None;
@@ -706,11 +740,12 @@ impl Group {
             self.requested_checks.insert(lease);
         }
 
-        let has_stopped_offering_api =
-            offered_api && !lease_state.offers_api() && !self.offers_api();
-        if has_stopped_offering_api && self.is_delegate() {
-            // Agents without the API server leave takeovers to a voting agent (a delegate) that offers it. Send a few
-            // messages at once, so that they do not wait for this one, which may be about to exit.
+        let can_no_longer_take_over = was_eligible_with_api
+            && !lease_state.is_eligible_with_api()
+            && !self.is_eligible_with_api();
+        if can_no_longer_take_over && self.is_delegate() {
+            // Agents without the API server leave takeovers to a voting agent (a delegate) that has it. Tell them at
+            // once not to wait for this one, which may be about to exit.
             self.burst_messages_left = self.burst_messages_left.max(REPEATS);
         }
         result

@@ -36,9 +36,9 @@ pub struct Succession {
     /// A tenure has ended in the last step, whose actions close the fence.
     has_tenure_just_ended: bool,
     /// The last tenure ended because this host was ineligible, as without a carrier.
-    was_interrupted: bool,
+    stopped_while_ineligible: bool,
     /// The other agents take over without a release in the record, which cannot be written.
-    skips_release: bool,
+    may_leave_unreleased: bool,
     /// A decision that the record does not explain, for the log.
     decision_to_log: Option<String>,
     next_step_at: Duration,
@@ -64,7 +64,8 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Whether `time` has come. If not, another step follows then.
+    /// Returns whether `time` has been reached. While it lies in the future, this also sets a timer that runs the state
+    /// machine again at `time`.
     fn reached_or_wake_at(&mut self, time: Duration) -> bool {
         self.wake_at(time);
         time <= self.now.boot
@@ -101,26 +102,28 @@ impl Succession {
             first_read_at: None,
             claimed_holder: ClaimedHolder::Unknown,
             has_tenure_just_ended: false,
-            was_interrupted: false,
-            skips_release: false,
+            stopped_while_ineligible: false,
+            may_leave_unreleased: false,
             decision_to_log: None,
             next_step_at: Duration::MAX,
         }
     }
 
-    /// The state machine of the record.
+    /// The inner state machine, which reads and writes the Lease object as this host's candidate in the election.
     pub fn candidate(&self) -> &Candidate {
         &self.candidate
     }
 
-    /// When [`Event::Wake`] is due, since the host's boot.
+    /// Returns the deadline for the next [`Event::Wake`], as time since boot.
     pub fn wake(&self) -> Duration {
         self.next_step_at.min(self.candidate.wake())
     }
 
-    /// Whether this host has released the Lease, and has nothing more to write or announce.
+    /// Whether this host has finished leaving the election.
     pub fn is_out(&self) -> bool {
-        (self.candidate.is_out() || self.skips_release) && !self.has_tenure_just_ended
+        let has_nothing_to_write = self.candidate.is_out() || self.may_leave_unreleased;
+        let must_tell_other_agents = self.has_tenure_just_ended;
+        has_nothing_to_write && !must_tell_other_agents
     }
 
     pub(super) fn take_decision(&mut self) -> Option<String> {
@@ -129,7 +132,7 @@ impl Succession {
 
     /// This host's role at `now`: whether it owns the Lease, and otherwise who does.
     pub fn standing(&self, now: Duration) -> Standing {
-        // The tenure is this host's claim to the Lease. It has a term while the kernel answers for the VIPs.
+        // This host is the owner while its kernel answers for the VIPs, which it does until the end of the term.
         if let Some(term) = self.tenure.as_ref().and_then(Tenure::term)
             && now < term.until
         {
@@ -145,8 +148,8 @@ impl Succession {
         Standing::Follower { holder }
     }
 
-    /// The holder named in the Lease object. `None` if there is none, or it is this host while that
-    /// is ineligible.
+    /// The holder named in the Lease object, if any. An ineligible host has stopped serving the VIPs, so it does not
+    /// report itself.
     fn recorded_holder(&self) -> Option<String> {
         let holder = &self.record()?.holder;
         let is_current =
@@ -154,7 +157,8 @@ impl Succession {
         is_current.then(|| holder.clone())
     }
 
-    /// Whether the record backs the term that was offered last.
+    /// Whether this host's current ownership rests on a successful write of the Lease, and not only on the agents'
+    /// messages.
     pub fn is_confirmed(&self) -> bool {
         self.tenure.as_ref().is_some_and(Tenure::is_confirmed)
     }
@@ -185,15 +189,16 @@ impl Succession {
             step.lease_state.announce_end();
         }
 
-        self.follow_record(step, event);
-        let permission = self.step_as_owner_or_follower(step);
-        self.candidate.set_permission(step.now, permission);
+        self.update_candidate(step, event);
+        let write_permission = self.step_as_owner_or_follower(step);
+        self.candidate.set_permission(step.now, write_permission);
         self.candidate.send_due_request(step.now, &mut step.actions);
 
-        // Store these for `standing` and `is_out`, which have no access to the other agents' claims.
+        // Store these for the getters `standing` and `is_out`, which cannot see the other agents' claims.
         self.claimed_holder = self.holder_by_claims(step);
-        self.skips_release = self.can_leave_without_release(step);
-        // A tenure that has just ended is announced by the next step, which is therefore due at once.
+        self.may_leave_unreleased = self.can_leave_without_release(step);
+        // The calls above set this flag again if they have ended the tenure. The next step announces that, and so is
+        // due at once.
         self.next_step_at =
             if self.has_tenure_just_ended { step.now.boot } else { step.next_step_at };
     }
@@ -217,14 +222,18 @@ impl Succession {
     /// Whether this host is leaving the election while the API server is unreachable, and the other agents can take
     /// over without a release in the Lease object.
     fn can_leave_without_release(&self, step: &Step<'_>) -> bool {
-        !self.candidate.is_eligible
-            && step.lease_state.api_failing_since.is_some()
+        let is_leaving = !self.candidate.is_eligible;
+        let is_api_down = step.lease_state.api_failing_since.is_some();
+
+        // Every rule but `Strict` lets agents take over without the API server.
+        is_leaving
+            && is_api_down
             && !matches!(step.members.rule(step.now.boot, &step.lease_state.links), Rule::Strict(_))
     }
 
     /// Passes an event to the state machine that reads and writes the Lease object (the candidate), and applies the
     /// outcome: whether the API server answers, who holds the Lease, and whether a write of this host was confirmed.
-    fn follow_record(&mut self, step: &mut Step<'_>, event: Event) {
+    fn update_candidate(&mut self, step: &mut Step<'_>, event: Event) {
         let is_watch_event = matches!(event, Event::Heard(_));
         self.note_api_state(step, &event);
 
@@ -246,8 +255,8 @@ impl Succession {
         self.note_release(step, previous_record.as_ref());
         step.lease_state.has_foreign_holder = self.is_held_outside_group(step.members);
 
-        // The candidate's instructions for the kernel are not passed on as they are, because whether this host answers
-        // for the VIPs also depends on the other agents.
+        // The candidate starts (`Offer`) and ends (`Withdraw`) ownership by the Lease object alone. Here the other
+        // agents count too, so these two actions are handled and not passed on.
         for action in candidate_actions {
             match action {
                 // The API server has accepted an acquisition or renewal.
@@ -267,7 +276,7 @@ impl Succession {
     }
 
     /// Marks the strongest claim of another agent (the rival) as released if the Lease object has just changed from
-    /// `previous_record` to a release. That covers the loss of the agent's own message.
+    /// `previous_record` to a release. That agent also announces its release in a message, but the message may be lost.
     fn note_release(&self, step: &mut Step<'_>, previous_record: Option<&Record>) {
         let Some(record) = self.record() else { return };
         let is_new_release = previous_record != Some(record) && record.is_released_by_holder();
@@ -277,8 +286,8 @@ impl Succession {
 
         let released_epoch = record.transitions;
 
-        // Two kinds of claim survive the release. One has a newer epoch than the released one. The other is `Kept`: its
-        // agent answers without writing the Lease, so the release may be another holder's.
+        // The release does not end a claim with a newer epoch. Nor does it end a `Kept` claim: that agent serves the
+        // VIPs without writing the Lease, so the release may be an earlier holder's.
         if let Some(rival) = &mut step.lease_state.rival
             && rival.claim.kind != ClaimKind::Kept
             && !is_newer(rival.claim.epoch, released_epoch)
@@ -299,12 +308,14 @@ impl Succession {
             }
             // A watch event (`Heard`) does not end an outage, because a watch may work while requests time out.
             Event::Heard(_) if step.lease_state.api_failing_since.is_some() => {}
+            // Any other response, or a watch event outside an outage, shows that the API server is up.
             Event::Answered(_) | Event::Heard(_) => {
                 self.api_up_since.get_or_insert(now);
                 self.api_answered_at = Some(now);
                 step.lease_state.api_failing_since = None;
             }
-            // Timers and changes of this host's settings say nothing about the API server.
+            // Timers, and changes of this host's eligibility (`Fit`) or head start (`Waits`), say nothing about the API
+            // server.
             Event::Wake | Event::Fit(_) | Event::Waits(_) => {}
         }
 
@@ -319,25 +330,30 @@ impl Succession {
     /// Whether the Lease object supersedes a claim to `epoch` that was heard at `last_heard`:
     /// its holder has a newer epoch, or has renewed the same epoch after the claim lapsed.
     fn is_superseded_by_record(&self, epoch: u32, last_heard: Duration) -> bool {
-        let Some(Observed { record, since, .. }) = &self.candidate.observed else { return false };
+        let Some(Observed { record, since: record_seen_at, .. }) = &self.candidate.observed else {
+            return false;
+        };
         if record.holder.is_empty() {
             return false;
         }
 
-        let has_renewed_since = record.transitions == epoch && last_heard + CLAIM_LIFETIME < *since;
-        is_newer(record.transitions, epoch) || has_renewed_since
+        let recorded_epoch = record.transitions;
+        let has_renewed_since =
+            recorded_epoch == epoch && last_heard + CLAIM_LIFETIME < *record_seen_at;
+        is_newer(recorded_epoch, epoch) || has_renewed_since
     }
 
     /// The strongest claim of another agent to this Lease, unless the Lease object supersedes it.
     fn current_rival(&self, step: &Step<'_>) -> Option<Rival> {
         let rival = step.lease_state.rival.as_ref()?;
 
-        // Two hosts can have the same epoch (`transitions`): this one by writing the Lease, and the other agent by
-        // taking over without the API server (`Kept`). The Lease object then proves nothing, and the agent's claim
-        // counts until it has expired.
-        let may_still_answer = rival.claim.kind == ClaimKind::Kept
-            && self.candidate.holds_lease()
-            && self.record().is_some_and(|record| record.transitions == rival.claim.epoch)
+        // This host may have written the Lease with the same epoch with which the other agent took over without the API
+        // server. The Lease object then proves nothing, so that agent's claim counts until it expires.
+        let serves_without_api = rival.claim.kind == ClaimKind::Kept;
+        let have_same_epoch = self.candidate.holds_lease()
+            && self.record().is_some_and(|record| record.transitions == rival.claim.epoch);
+        let may_still_answer = serves_without_api
+            && have_same_epoch
             && step.now.boot < rival.expiry(self.candidate.timing.lease);
         let is_current =
             may_still_answer || !self.is_superseded_by_record(rival.claim.epoch, rival.last_heard);
@@ -349,7 +365,7 @@ impl Succession {
         let Some(Rival { node, claim, .. }) = self.current_rival(step) else {
             return ClaimedHolder::Unknown;
         };
-        if claim.kind.is_active() {
+        if claim.kind.claims_ownership() {
             return ClaimedHolder::Node(node);
         }
 

@@ -30,19 +30,19 @@ pub(super) struct Tenure {
     /// The link was asked before the claim.
     has_probed_link: bool,
     /// The fence's deadline; `None` while it does not answer.
-    answers_until: Option<Duration>,
+    kernel_deadline: Option<Duration>,
     /// The end of the term that the record backs; `None` before the epoch is recorded.
     confirmed_until: Option<Duration>,
     /// The record that a takeover replaces.
     replaced_record: Option<Record>,
-    /// Since when the Lease has been announced as kept.
-    kept_since: Option<Duration>,
+    /// Since when this host has served the VIPs without renewing the Lease.
+    unrenewed_since: Option<Duration>,
     /// Since when another agent has had the API server while this one keeps the Lease.
     outdated_since: Option<Duration>,
     /// Since when a weaker claim has been heard.
     contested_since: Option<Duration>,
     /// When a check found a node that answers without claiming.
-    first_foreign_reply: Option<Duration>,
+    first_answered_probe_at: Option<Duration>,
     orphan: OrphanWatch,
     unwitnessed: Option<Unwitnessed>,
 }
@@ -53,41 +53,45 @@ impl Tenure {
     }
 
     pub(super) fn term(&self) -> Option<Term> {
-        Some(Term { epoch: self.epoch.into(), until: self.answers_until? })
+        Some(Term { epoch: self.epoch.into(), until: self.kernel_deadline? })
     }
 
+    /// Whether this ownership rests on the Lease object: a write has succeeded, and no renewal is overdue.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.confirmed_until.is_some() && self.kept_since.is_none()
+        self.confirmed_until.is_some() && self.unrenewed_since.is_none()
     }
 
-    /// The claim that this host sends to the other agents: `Taking` before it answers for the VIPs,
-    /// `Held` while the Lease object covers its term, and `Kept` while it answers without a
-    /// renewal.
+    /// The claim that this host sends to the other agents.
     fn claim(&self) -> Claim {
-        let kind = if self.answers_until.is_none() {
+        let kind = if self.kernel_deadline.is_none() {
+            // The kernel does not answer for the VIPs yet.
             ClaimKind::Taking
-        } else if self.kept_since.is_none() && self.answers_until <= self.confirmed_until {
+        } else if self.unrenewed_since.is_none() && self.kernel_deadline <= self.confirmed_until {
+            // The last write of the Lease covers the kernel's deadline.
             ClaimKind::Held
         } else {
+            // This host serves the VIPs without renewing the Lease.
             ClaimKind::Kept
         };
         Claim { kind, epoch: self.claimed_epoch() }
     }
 
-    /// The epoch that this host announces. After a takeover during which it may itself have been
-    /// cut off (an unwitnessed one), that is an older epoch, so that a surviving predecessor wins.
-    /// Until it answers, it announces the real epoch, so that an owner that can hear it yields.
+    /// The epoch that this host announces; in a conflict, the newer epoch wins. Normally that is the real one.
+    ///
+    /// A host that took over while it heard nobody (`unwitnessed`) may have been cut off. Once it serves the VIPs, it
+    /// announces an older epoch, so that a surviving predecessor wins.
     fn claimed_epoch(&self) -> u32 {
         match self.unwitnessed {
-            Some(unwitnessed) if self.answers_until.is_some() => unwitnessed.claimed_epoch,
+            Some(unwitnessed) if self.kernel_deadline.is_some() => unwitnessed.claimed_epoch,
             _ => self.epoch,
         }
     }
 
     /// Lets the kernel answer for the VIPs until `until`, if that extends the current deadline.
-    fn answer_until(&mut self, step: &mut Step<'_>, until: Duration) {
-        if self.answers_until < Some(until) {
-            self.answers_until = Some(until);
+    fn extend_kernel_deadline(&mut self, step: &mut Step<'_>, until: Duration) {
+        if self.kernel_deadline.is_none_or(|deadline| deadline < until) {
+            self.kernel_deadline = Some(until);
+            // This action writes the deadline to the kernel.
             step.actions.push(Action::Offer(Term { epoch: self.epoch.into(), until }));
         }
     }
@@ -98,18 +102,18 @@ impl Tenure {
         let is_routine_renewal = self.epoch == epoch && self.is_confirmed();
         self.epoch = epoch;
         self.confirmed_until = Some(until);
-        self.kept_since = None;
+        self.unrenewed_since = None;
         self.outdated_since = None;
         step.lease_state.confirmed_until = until;
 
-        let Some(current_deadline) = self.answers_until else { return };
+        let Some(current_deadline) = self.kernel_deadline else { return };
         if is_routine_renewal {
-            self.answer_until(step, until);
+            self.extend_kernel_deadline(step, until);
         } else {
-            // The address registry must learn of the new epoch or the confirmation, even if the deadline stays the
-            // same. Clearing `answers_until` forces the action that tells it.
-            self.answers_until = None;
-            self.answer_until(step, until.max(current_deadline));
+            // The caller must learn of the new epoch or the confirmation, for the address registry. Clear the deadline,
+            // so that the call below emits an action even if the deadline stays the same. It must not move backwards.
+            self.kernel_deadline = None;
+            self.extend_kernel_deadline(step, until.max(current_deadline));
         }
     }
 
@@ -121,13 +125,14 @@ impl Tenure {
             && probe.started >= since
             && probe.responder == Some(Responder::Node)
         {
-            let first_reply = *self.first_foreign_reply.get_or_insert(probe.started);
-            // The owner probes at most once per heartbeat, so a gap of half of one tells a later probe from the first.
+            let first_probe_at = *self.first_answered_probe_at.get_or_insert(probe.started);
+            // Require a reply to a second probe. Probes start at least a heartbeat apart, so half of one is a safe
+            // threshold.
             let min_gap = HEARTBEAT / 2;
-            return first_reply + min_gap <= probe.started;
+            return first_probe_at + min_gap <= probe.started;
         }
 
-        self.first_foreign_reply = None;
+        self.first_answered_probe_at = None;
         false
     }
 
@@ -139,12 +144,12 @@ impl Tenure {
         let members = step.members;
         let links = &step.lease_state.links;
 
-        // The claim was made one `TAKEOVER_DELAY` before `start`. It counts as delivered once only 3/5 of that are
-        // left.
-        let claim_delivered = self.start.saturating_sub(TAKEOVER_DELAY * 3 / 5);
+        // The claim was sent one `TAKEOVER_DELAY` before `self.start`, the earliest time to serve the VIPs. Allow the
+        // first 2/5 of that delay for its delivery.
+        let claim_delivered_at = self.start.saturating_sub(TAKEOVER_DELAY * 3 / 5);
+        let agents_share_link = members.rule(now, links) == Rule::Link;
         // Without a shared link, `last_connected_at` is when a majority was last heard.
-        members.rule(now, links) == Rule::Link
-            || members.last_connected_at(now, links) >= Some(claim_delivered)
+        agents_share_link || members.last_connected_at(now, links) >= Some(claim_delivered_at)
     }
 
     /// Whether this host's takeover has no competitor: it has sent its claim and listened for others, and every agent
@@ -155,7 +160,8 @@ impl Tenure {
         let members = step.members;
         let has_listened =
             lease_state.is_claiming(ClaimKind::Taking) && lease_state.contest.is_complete();
-        if !has_listened && !members.is_empty() {
+        let has_other_agents = !members.is_empty();
+        if !has_listened && has_other_agents {
             return false;
         }
 
@@ -163,7 +169,9 @@ impl Tenure {
         let mut last_expiry = None;
         for (node, last_heard_at) in lease_state.contest.contenders() {
             // Failed probes are trusted only for a host that is known to be on the VIPs' link.
-            let is_dead = members.is_down(node) && members.is_heard_on(node, &lease_state.links);
+            let ignores_probes = members.is_down(node);
+            let is_on_vip_link = members.is_heard_on(node, &lease_state.links);
+            let is_dead = ignores_probes && is_on_vip_link;
             if !is_dead {
                 // It may have extended its term for up to one heartbeat after its last message.
                 let expiry = last_heard_at + HEARTBEAT + lease_state.lease_duration;
@@ -173,21 +181,25 @@ impl Tenure {
         last_expiry.is_none_or(|expiry| step.reached_or_wake_at(expiry))
     }
 
-    /// Stops answering for the VIPs, in favour of an owner that should have yielded but cannot. If
-    /// the Lease object names this host, it keeps its claim and resumes later. Otherwise the error
-    /// tells the caller to release the claim.
+    /// Stops answering for the VIPs, because another host answers too and cannot yield: it does not hear this one, or
+    /// has lost its agent.
+    ///
+    /// If this host has written the Lease, it keeps its claim and resumes later. Otherwise the error tells the caller
+    /// to release the claim.
     fn concede(&mut self, step: &mut Step<'_>) -> Result<(), ClaimKind> {
         self.stop_answering(step);
-        self.kept_since = None;
+        self.unrenewed_since = None;
         self.contested_since = None;
         self.has_probed_link = false;
-        if self.confirmed_until.is_some() { Ok(()) } else { Err(ClaimKind::Released) }
+        let has_written_lease = self.confirmed_until.is_some();
+        if has_written_lease { Ok(()) } else { Err(ClaimKind::Released) }
     }
 
-    /// Stops the kernel from answering for the VIPs, and cancels any extension from the same step.
+    /// Stops the kernel from answering for the VIPs.
     fn stop_answering(&mut self, step: &mut Step<'_>) {
+        // Drop any queued action that would extend the kernel's deadline.
         step.actions.retain(|action| !matches!(action, Action::Offer(_)));
-        if self.answers_until.take().is_some() {
+        if self.kernel_deadline.take().is_some() {
             step.actions.push(Action::Withdraw);
         }
     }
@@ -216,7 +228,7 @@ impl Succession {
         }
 
         // Listen for competing claims for this long after sending the own one.
-        step.lease_state.contest.delay = TAKEOVER_DELAY;
+        step.lease_state.contest.listening_period = TAKEOVER_DELAY;
         self.update_tenure(step);
     }
 
@@ -226,15 +238,16 @@ impl Succession {
         let epoch = term.epoch as u32;
         let has_probed_link = self.attempt.has_passed_link_probe();
         let tenure = self.tenure.get_or_insert_with(|| {
-            // Listen for competing claims for no time at all. Only agents without the API server can still compete, and
-            // they listen for this host's claim.
-            step.lease_state.contest.delay = Duration::ZERO;
-            // Only a takeover without a write has a record that it has yet to replace.
+            // Skip the wait for competing claims. Only agents without the API server can still compete, and they listen
+            // for this host's claim.
+            step.lease_state.contest.listening_period = Duration::ZERO;
+            // The write has already replaced the previous holder's record.
             let replaced_record = None;
             Tenure { has_probed_link, ..Tenure::new(epoch, step.now.boot, replaced_record) }
         });
 
-        // A takeover that is not written yet writes only its own epoch. A write with another one was sent before it.
+        // A tenure that began without a write sends only its own epoch. So a write with another epoch is left from
+        // before it.
         let is_late_write_of_earlier_tenure =
             tenure.confirmed_until.is_none() && tenure.epoch != epoch;
         if !is_late_write_of_earlier_tenure {
@@ -242,7 +255,8 @@ impl Succession {
         }
     }
 
-    /// Ends this host's ownership if a manual edit has shortened the Lease that it still holds.
+    /// Handles the end of this host's term according to the Lease object. If the Lease still names this host, a manual
+    /// edit has shortened it. An ownership that rests on the Lease (`is_confirmed`) then ends here.
     pub(super) fn on_term_withdrawn(&mut self, step: &mut Step<'_>) {
         if self.candidate.holds_lease() && self.tenure.as_ref().is_some_and(Tenure::is_confirmed) {
             self.end_tenure(step, ClaimKind::Released);
@@ -257,13 +271,14 @@ impl Succession {
         let was_ever_written = tenure.confirmed_until.is_some();
 
         if !was_ever_written && tenure.unwitnessed.is_some() {
-            // This host took over while it heard no agent, gateway or API server, so it may be the one that is cut off.
+            // This host took over while it heard no agent, gateway or API server (unwitnessed), so it may be the one
+            // that is cut off.
             Permission::None
         } else if was_ever_written && self.candidate.holds_lease() {
-            // Ordinary renewals: a Lease counts as free for its own holder, and needs no minimum epoch.
-            Permission::WhenFree(None)
+            // Allow ordinary renewals.
+            Permission::WhenFree(/* min_epoch */ None)
         } else {
-            // The Lease does not show this host's claim, so overwrite it.
+            // The Lease does not show this host's claim, so allow overwriting any record with this epoch.
             Permission::Always(tenure.epoch)
         }
     }
@@ -273,10 +288,11 @@ impl Succession {
     pub(super) fn update_tenure(&mut self, step: &mut Step<'_>) {
         let Some(mut tenure) = self.tenure.take() else { return };
         let was_confirmed = tenure.is_confirmed();
+        // An `Err` is no failure: it ends the tenure, and holds the kind of message that announces that.
         let outcome = self.advance_tenure(step, &mut tenure);
         let is_ending = outcome.is_err();
 
-        // An ineligible host stops because of that, and not because of another agent's claim.
+        // Choose the log message. Another agent's claim is named as the cause only if this host is still eligible.
         if let Some(Rival { node, .. }) = step.live_rival()
             && is_ending
             && self.candidate.is_eligible
@@ -294,8 +310,8 @@ impl Succession {
         }
     }
 
-    /// Ends this host's claim to the Lease, and stops answering for the VIPs. The other agents are told with a claim of
-    /// this `kind`, but only in the state machine's next step, when the kernel has stopped.
+    /// Ends this host's ownership of the Lease, and makes the kernel stop answering for the VIPs. The other agents get
+    /// a message of this `kind`, but only in the state machine's next step, once the kernel has been updated.
     fn end_tenure(&mut self, step: &mut Step<'_>, kind: ClaimKind) {
         let Some(mut tenure) = self.tenure.take() else { return };
         let epoch = tenure.claimed_epoch();
@@ -305,15 +321,16 @@ impl Succession {
         self.attempt = Attempt::default();
         self.has_tenure_just_ended = true;
         // A host that stops only for being ineligible, as without a carrier, is preferred when it returns.
-        self.was_interrupted = !self.candidate.is_eligible;
+        self.stopped_while_ineligible = !self.candidate.is_eligible;
     }
 
     /// Decides whether this host's claim to the Lease survives, given its deadline, the Lease object and other agents'
     /// claims. If so, it starts or continues to answer for the VIPs. If not, the error is the kind of message to send
     /// to the other agents.
     fn advance_tenure(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
+        // Give up if this host is ineligible, or the kernel's deadline has passed. A future deadline sets a timer.
         if !self.candidate.is_eligible
-            || tenure.answers_until.is_some_and(|until| step.reached_or_wake_at(until))
+            || tenure.kernel_deadline.is_some_and(|until| step.reached_or_wake_at(until))
         {
             return Err(ClaimKind::Released);
         }
@@ -327,8 +344,8 @@ impl Succession {
             None => tenure.contested_since = None,
         }
 
-        // A takeover is unwitnessed if this host heard no agent, gateway or API server (no witness) at the time. It
-        // becomes an ordinary one a while after a witness is heard again.
+        // After a takeover in isolation (`unwitnessed`), this host claims a weaker epoch and does not write the Lease.
+        // That ends shortly after it hears an agent, the gateway or the API server again.
         let last_witness = self.last_witness(step);
         if let Some(unwitnessed) = &mut tenure.unwitnessed
             && unwitnessed.poll_end(step, last_witness)
@@ -338,22 +355,22 @@ impl Succession {
 
         let previous_owner_still_answers = tenure.orphan.poll(step, tenure.start);
         if previous_owner_still_answers {
-            // That host has no agent and cannot yield, so this one stops answering until that host's term has ended.
+            // The previous owner has no agent and cannot yield. So this host pauses until that owner's deadline has
+            // passed.
             return tenure.concede(step);
         }
 
-        if tenure.answers_until.is_some() {
+        if tenure.kernel_deadline.is_some() {
             self.keep_vips_if_renewal_overdue(step, tenure)
         } else {
             self.start_answering(step, tenure, rival.as_ref())
         }
     }
 
-    /// Lets the kernel start to answer for the VIPs, once no other host can be answering. Until then it returns `Ok`
-    /// without doing so.
+    /// Lets the kernel start to answer for the VIPs, once no other host can be answering. `Ok` means that the takeover
+    /// goes on, whether it has started to answer or still waits. Each wait for a time also sets a timer.
     ///
-    /// It gives up if the Lease has expired or the takeover has taken too long. The error is then the kind of message
-    /// to send to the other agents.
+    /// An error means that the takeover is given up, and holds the kind of message to send to the other agents.
     fn start_answering(
         &self,
         step: &mut Step<'_>,
@@ -366,8 +383,8 @@ impl Succession {
             return Err(ClaimKind::Released);
         }
 
-        // Wait while another agent answers for the VIPs; `rival` is never one that has released them. The kernel of a
-        // silent previous owner may answer too, unless a link probe has ruled that out.
+        // Wait while another agent serves the VIPs; one that is only `Taking` over does not yet. The kernel of a silent
+        // previous owner may answer too, unless a link probe has ruled that out.
         let rival_answers = rival.is_some_and(|rival| rival.claim.kind != ClaimKind::Taking);
         let other_may_answer =
             rival_answers || (!tenure.has_probed_link && self.may_silent_owner_answer(step));
@@ -375,9 +392,10 @@ impl Succession {
             return Ok(());
         }
 
-        // A takeover without a write of the Lease relies on evidence that ages quickly.
-        let has_takeover_timed_out = tenure.confirmed_until.is_none()
-            && step.reached_or_wake_at(tenure.start + TAKEOVER_TIMEOUT);
+        // A takeover without a write of the Lease relies on a link probe and on messages, which are soon outdated.
+        let has_written_lease = tenure.confirmed_until.is_some();
+        let has_takeover_timed_out =
+            !has_written_lease && step.reached_or_wake_at(tenure.start + TAKEOVER_TIMEOUT);
         if has_takeover_timed_out {
             return Err(ClaimKind::Released);
         }
@@ -388,22 +406,21 @@ impl Succession {
 
         // `None` means that neither the API server nor a majority has confirmed the takeover yet.
         let Some(until) = self.begin_first_term(step, tenure) else { return Ok(()) };
-        tenure.answer_until(step, until);
+        tenure.extend_kernel_deadline(step, until);
         step.wake_at(until);
 
         self.keep_vips_if_renewal_overdue(step, tenure)
     }
 
-    /// Returns the first deadline until which this host may answer for the VIPs. It needs either a confirmed write of
-    /// the Lease, or the other agents' acknowledgement of the takeover. Returns `None` if it has neither yet.
+    /// Returns the first deadline until which this host may answer for the VIPs. Returns `None` until either the API
+    /// server has confirmed a write of the Lease, or the other agents have acknowledged the takeover.
     fn begin_first_term(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Option<Duration> {
         let now = step.now.boot;
         match tenure.confirmed_until {
             Some(until) => Some(until),
             None if tenure.is_acknowledged(step) => {
-                // `kept_since` marks ownership without a write of the Lease.
-                tenure.kept_since = Some(now);
-                Some(now + self.full_term())
+                tenure.unrenewed_since = Some(now);
+                Some(now + self.term_length())
             }
             None => {
                 // Look again soon for the majority's acknowledgement.
@@ -415,19 +432,20 @@ impl Succession {
     }
 
     /// Whether the kernel of the previous owner may still answer for the VIPs, although its agent has fallen silent.
-    /// That matters only if the owner answered without renewing the Lease (`Kept`). If so, schedules a step for the end
-    /// of its term.
+    /// While the result is true, a timer is set for that kernel's deadline.
     fn may_silent_owner_answer(&self, step: &mut Step<'_>) -> bool {
-        let Some(rival) = &step.lease_state.rival else { return false };
+        let Some(previous_owner) = &step.lease_state.rival else { return false };
         // Failed probes are trusted only for a host that has been heard on the VIPs' link before.
-        let is_dead = step.members.is_down(&rival.node)
-            && step.members.is_heard_on(&rival.node, &step.lease_state.links);
-        if rival.claim.kind != ClaimKind::Kept || is_dead {
+        let is_dead = step.members.is_down(&previous_owner.node)
+            && step.members.is_heard_on(&previous_owner.node, &step.lease_state.links);
+        let served_without_renewing = previous_owner.claim.kind == ClaimKind::Kept;
+        if !served_without_renewing || is_dead {
             return false;
         }
 
-        let expiry = rival.expiry(self.candidate.timing.lease);
-        !step.reached_or_wake_at(expiry)
+        let expiry = previous_owner.expiry(self.candidate.timing.lease);
+        let has_expired = step.reached_or_wake_at(expiry);
+        !has_expired
     }
 
     /// Whether the Lease object shows that another host has replaced this one. It does not count if the Lease is
@@ -478,8 +496,9 @@ impl Succession {
     }
 
     /// Decides between this host's claim to the Lease and that of another live agent, the `rival`. The newer epoch is
-    /// stronger, and then the greater node name; it also matters which of them already answers for the VIPs. If this
-    /// host loses, the error is the kind of message to send to the other agents.
+    /// stronger, and then the greater node name. It also matters which of them already serves the VIPs.
+    ///
+    /// Returns `Err` if this host loses, with the kind of message that tells the other agents.
     fn resolve_conflict(
         &self,
         step: &mut Step<'_>,
@@ -488,18 +507,18 @@ impl Succession {
     ) -> Result<(), ClaimKind> {
         let is_rival_stronger =
             wins((rival.claim.epoch, &rival.node), (tenure.claimed_epoch(), &self.candidate.name));
-        let self_answers = tenure.answers_until.is_some();
-        // A `Taking` claim announces a takeover whose host does not answer yet.
-        let rival_answers = rival.claim.kind != ClaimKind::Taking;
+        let self_serves_vips = tenure.kernel_deadline.is_some();
+        // A `Taking` claim announces a takeover whose host does not serve the VIPs yet.
+        let rival_serves_vips = rival.claim.kind != ClaimKind::Taking;
 
         let has_written_lease = tenure.confirmed_until.is_some();
-        let loses = match (self_answers, rival_answers) {
-            // The holder is alive after all, or another successor was faster. This host loses unless it has both
-            // written the Lease and the stronger claim.
+        let loses = match (self_serves_vips, rival_serves_vips) {
+            // The holder is alive after all, or another successor was faster. To win, this host needs a successful
+            // write of the Lease, and the stronger claim.
             (false, true) => !has_written_lease || is_rival_stronger,
             // An owner yields to a takeover only for a newer epoch.
             (true, false) => is_newer(rival.claim.epoch, tenure.claimed_epoch()),
-            // Both are taking over, or both answer.
+            // Both are taking over, or both serve the VIPs.
             (false, false) | (true, true) => is_rival_stronger,
         };
 
@@ -507,7 +526,7 @@ impl Succession {
             return Err(ClaimKind::Released);
         }
 
-        if self_answers && rival_answers {
+        if self_serves_vips && rival_serves_vips {
             // A weaker rival should yield. If it still sends claims `CONCEDE_AFTER` later, it cannot hear this host, so
             // this host stops instead.
             let contested_since = *tenure.contested_since.get_or_insert(step.now.boot);
@@ -518,10 +537,10 @@ impl Succession {
         Ok(())
     }
 
-    /// Keeps answering for the VIPs without the API server once a Lease renewal is overdue.
+    /// Keeps answering for the VIPs without the API server once a Lease renewal is overdue. Before that, only sets a
+    /// timer.
     ///
-    /// This host gives up if another host answers or is better placed to. The error is then the kind of message to send
-    /// to the other agents.
+    /// Returns `Err` if this host gives the VIPs up, with the kind of message that tells the other agents.
     fn keep_vips_if_renewal_overdue(
         &self,
         step: &mut Step<'_>,
@@ -532,51 +551,56 @@ impl Succession {
         {
             return Ok(());
         }
-        let kept_since = *tenure.kept_since.get_or_insert(step.now.boot);
+        let unrenewed_since = *tenure.unrenewed_since.get_or_insert(step.now.boot);
 
-        // Yield to a node that replies to link probes for the VIPs but sends no messages, such as Go kube-vip. The
-        // exception is a previous owner that has lost its agent (an orphan): its kernel stops by itself, and this host
-        // must be there to replace it.
-        if !tenure.orphan.is_suspected() && tenure.detect_other_responder(step, kept_since) {
+        // Yield to a node that replies to link probes for the VIPs but sends no messages, such as Go kube-vip. Do not
+        // yield to a previous owner that has lost its agent (an orphan), because that one will stop at its deadline.
+        if !tenure.orphan.is_suspected() && tenure.detect_other_responder(step, unrenewed_since) {
             return Err(ClaimKind::Displaced);
         }
         self.release_if_others_have_api(step, tenure)?;
 
-        self.extend_kept_term(step, tenure, kept_since);
+        self.extend_kept_term(step, tenure, unrenewed_since);
         Ok(())
     }
 
-    /// When the next renewal is overdue, if the last one lets this host answer until `confirmed_until`: two retry
-    /// periods after that was sent, but no later than half a term.
+    /// Returns when the next renewal counts as overdue. `confirmed_until` is the deadline that the last renewal has
+    /// given.
     fn renewal_overdue_at(&self, confirmed_until: Duration) -> Duration {
-        let term = self.full_term();
-        let last_renewal = confirmed_until.saturating_sub(term);
-        last_renewal + (2 * self.candidate.timing.retry).min(term / 2)
+        let term = self.term_length();
+        let last_renewal_sent_at = confirmed_until.saturating_sub(term);
+        let renewal_interval = self.candidate.timing.retry;
+        let grace_period = (2 * renewal_interval).min(term / 2);
+        last_renewal_sent_at + grace_period
     }
 
-    /// Extends the kernel's deadline for a Lease that this host has kept without renewals since `kept_since`, and
+    /// Extends the kernel's deadline for a Lease that this host has kept without renewals since `unrenewed_since`, and
     /// schedules the next extension. The new term counts from the last evidence that this host is still connected.
-    fn extend_kept_term(&self, step: &mut Step<'_>, tenure: &mut Tenure, kept_since: Duration) {
+    fn extend_kept_term(
+        &self,
+        step: &mut Step<'_>,
+        tenure: &mut Tenure,
+        unrenewed_since: Duration,
+    ) {
         let now = step.now.boot;
-        let term = self.full_term();
-        // Extend at least five times per term.
+        let term = self.term_length();
+        // Extend as often as the Lease would be renewed, but at least five times per term.
         let extension_interval = self.candidate.timing.retry.min(term / 5);
 
-        // The evidence must be newer than this host's announcement that it keeps the Lease, or the other agents may not
-        // know of that. Messages are paced, so the announcement can be later than `kept_since`.
-        if let Some(announced_at) = step.lease_state.kept_announced_at
+        // Only evidence from after this host's announcement that it keeps the Lease counts. Before that, the other
+        // agents expect it to stop. The rate limit can delay the announcement beyond `unrenewed_since`.
+        if let Some(announced_at) = step.lease_state.unrenewed_announced_at
             && let Some(connected_at) = step.members.last_connected_at(now, &step.lease_state.links)
-            && connected_at >= announced_at.max(kept_since)
+            && connected_at >= announced_at.max(unrenewed_since)
         {
             let new_deadline = connected_at + term;
 
             // Skip small gains, so that not every message causes a write to the kernel.
             let min_gain = extension_interval / 2;
-            let threshold = new_deadline - min_gain;
             let is_worth_extending =
-                tenure.answers_until.is_none_or(|deadline| deadline <= threshold);
+                tenure.kernel_deadline.is_none_or(|deadline| deadline <= new_deadline - min_gain);
             if is_worth_extending {
-                tenure.answer_until(step, new_deadline);
+                tenure.extend_kernel_deadline(step, new_deadline);
             }
         }
 
@@ -584,15 +608,16 @@ impl Succession {
     }
 
     /// Gives up the VIPs if other agents reach the API server while this host does not. It does so after one and a half
-    /// terms, or at once if one of them is a better owner. The error is the kind of message to send to the other
-    /// agents.
+    /// terms, or at once if one of them is a better owner.
+    ///
+    /// Returns `Err(Released)` to give them up, and `Ok` to keep them.
     fn release_if_others_have_api(
         &self,
         step: &Step<'_>,
         tenure: &mut Tenure,
     ) -> Result<(), ClaimKind> {
         let now = step.now.boot;
-        let term = self.full_term();
+        let term = self.term_length();
 
         // This host's view of the cluster is outdated while only other agents reach the API server.
         let is_outdated = !step.lease_state.has_api
@@ -604,19 +629,20 @@ impl Succession {
 
         // If no agent with the API server has taken the Lease after this long, its Service may have been deleted.
         let outdated_since = *tenure.outdated_since.get_or_insert(now);
-        let may_be_deleted = outdated_since + term * 3 / 2 <= now;
+        let may_service_be_deleted = outdated_since + term * 3 / 2 <= now;
 
-        // Only a poor owner hands over early, such as a host whose own API server is down.
-        let is_poor_owner = self.candidate.gives_others_head_start;
-        let has_better_owner =
-            is_poor_owner && step.lease_state.has_better_owner(now, step.members);
-        if may_be_deleted || has_better_owner {
+        // Hand over early only if this host lets others go first anyway, as when its own API server is down.
+        let has_better_owner = self.candidate.gives_others_head_start
+            && step.lease_state.has_better_owner(now, step.members);
+        if may_service_be_deleted || has_better_owner {
             return Err(ClaimKind::Released);
         }
         Ok(())
     }
 
-    fn full_term(&self) -> Duration {
+    /// How long one renewal lets this host serve the VIPs: the lease duration less a safety margin. The duration is
+    /// truncated first, because a Lease stores whole seconds.
+    fn term_length(&self) -> Duration {
         let seconds = self.candidate.timing.lease.as_secs();
         self.candidate.usable_term(Duration::from_secs(seconds))
     }
@@ -629,7 +655,7 @@ fn describe_takeover(step: &Step<'_>) -> String {
     };
 
     let node = &holder.node;
-    if !holder.claim.kind.is_active() {
+    if !holder.claim.kind.claims_ownership() {
         format!("taking over from {node}, which has released the Lease")
     } else if holder.is_down(step.members) {
         format!("taking over from {node}, whose host has stopped answering")
@@ -640,6 +666,7 @@ fn describe_takeover(step: &Step<'_>) -> String {
 
 /// The log message for an overdue renewal, which says whether this host may keep the VIPs without the API server.
 fn describe_overdue_renewal(step: &Step<'_>) -> String {
+    // The rule says what decides ownership without the API server. `Strict` allows none.
     match step.members.rule(step.now.boot, &step.lease_state.links) {
         Rule::Strict(reason) => {
             format!("renewal is overdue; ownership ends with the Lease: {reason}")

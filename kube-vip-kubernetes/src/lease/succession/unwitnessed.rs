@@ -16,6 +16,8 @@ pub(super) struct Unwitnessed {
 }
 
 impl Unwitnessed {
+    /// Records a takeover by a host that hears no agent, gateway or API server, and so may be cut off. It claims an
+    /// older epoch than its predecessor's, so that the predecessor wins the conflict if it is still alive.
     pub(super) fn new(predecessors_epoch: u32, now: Duration) -> Self {
         Self { claimed_epoch: previous_epoch(predecessors_epoch), since: now, first_witness: None }
     }
