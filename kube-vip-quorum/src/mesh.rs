@@ -103,15 +103,16 @@ impl Mesh {
         self.server.refused()
     }
 
-    /// Replaces the peer list with `hosts`, and trusts only their public keys. Messages from other hosts are ignored.
+    /// Sets the peers that this host knows, replacing the previous ones, and trusts only their public keys. Messages
+    /// from other hosts are ignored.
     pub fn know(&self, hosts: Vec<Host>) {
         let mut trusted_keys = BTreeMap::new();
         let mut remotes = BTreeMap::new();
         for Host { name, key, addresses } in hosts {
             // A host's node ID is derived from its key and its name.
-            let node: NodeId = key.number(&name);
-            trusted_keys.insert(node, (name.clone(), key));
-            remotes.insert(node, Remote { name, addresses });
+            let node_id: NodeId = key.number(&name);
+            trusted_keys.insert(node_id, (name.clone(), key));
+            remotes.insert(node_id, Remote { name, addresses });
         }
 
         // `list` replaces the trusted keys.
@@ -119,7 +120,7 @@ impl Mesh {
         self.update_clients(remotes);
     }
 
-    /// Replaces the peer list with `hosts`, each given by its name and addresses.
+    /// Sets the peers that this host knows, replacing the previous ones. Each is given by its name and addresses.
     ///
     /// Use this instead of [`Self::know`] if the hosts do not authenticate by public key. Their node IDs are then
     /// derived from their names alone.
@@ -184,6 +185,7 @@ impl Handler for Inner {
     /// that.
     fn hello(&self) -> Hello {
         let node = match self.protection {
+            // `number` hashes the key and the name into a node ID.
             Protection::Keys(_) => self.keys.public().number(&self.name),
             Protection::Secret(_) | Protection::Insecure => node_id_from_name(&self.name),
         };
@@ -203,6 +205,7 @@ impl Handler for Inner {
         Box::pin(async { None })
     }
 
+    /// Handles an application message, as opposed to a quorum RPC, by passing it to the mesh's receiver.
     fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
         // A host may have been taken off the list since it connected.
         if !self.peers().contains_key(&peer.node) {

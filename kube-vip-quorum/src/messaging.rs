@@ -47,8 +47,10 @@ impl Messenger {
         body: Vec<u8>,
         within: Duration,
     ) -> Result<Vec<u8>, CallError> {
+        // An unknown host has no client, which is reported like a broken connection.
         let client = self.0.client(to).ok_or(CallError::Broken)?;
-        client.call(Lane::Aside, body, within).await
+        let app_message_connection = Lane::Aside;
+        client.call(app_message_connection, body, within).await
     }
 }
 

@@ -73,23 +73,29 @@ impl Installation {
         format!("kube-vip-{}", self.name().unwrap_or("services"))
     }
 
-    /// The Lease for Services. The unnamed installation uses it only beside Go kube-vip.
+    /// The name of this installation's own Lease for Services.
+    ///
+    /// An installation without a name normally shares Go kube-vip's Lease. It moves to this one while another load
+    /// balancer holds that.
     pub fn services_lease(&self) -> String {
         format!("{}-lock", self.object_name())
     }
 
-    /// The allocator's Lease, in `kube-system`. The unnamed installation uses it only beside Go kube-vip.
+    /// The name of this installation's own Lease for the address allocator, in `kube-system`.
+    ///
+    /// An installation without a name normally shares kube-vip-cloud-provider's Lease. It moves to this one while
+    /// another load balancer's allocator needs that.
     pub fn allocator_lease(&self) -> String {
         format!("{}-allocator", self.object_name())
     }
 
-    /// The name of a shared state object for this installation. `store` is its usual name from [`store`](crate::store),
-    /// in which a named installation replaces `kube-vip` with its own object name.
-    pub fn store(&self, store: &str) -> String {
+    /// Returns this installation's name for an object that stores shared state. A named installation replaces
+    /// `kube-vip` in `default_name` with its own object name. [`crate::store`] has the default names.
+    pub fn store(&self, default_name: &str) -> String {
         if self.name.is_none() {
-            return store.to_owned();
+            return default_name.to_owned();
         }
-        store.replacen("kube-vip", &self.object_name(), 1)
+        default_name.replacen("kube-vip", &self.object_name(), 1)
     }
 
     /// The Node annotation by which its agents find each other.

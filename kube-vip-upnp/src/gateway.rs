@@ -203,9 +203,11 @@ impl Gateway {
         Ok(Forward { lease: Duration::from_secs(seconds), key: vec![("UniqueID", id.to_string())] })
     }
 
-    /// Whether the gateway still forwards a port to this client.
+    /// Whether the gateway still has this `forward`, a port mapping or pinhole, and it still leads to the local address
+    /// `self.client`.
     ///
     /// # Errors
+    ///
     /// The gateway did not reply properly.
     pub async fn has(&self, forward: &Forward) -> Result<bool, Error> {
         if self.client.is_ipv6() {
@@ -244,8 +246,9 @@ impl Gateway {
         }
     }
 
-    /// Stops forwarding a port for which the caller has no [`Forward`], because another agent may have opened it.
-    /// Succeeds if the port is closed afterwards, even if it was not open.
+    /// Stops forwarding a port, given only its number and protocol. Use this for a port that another agent may have
+    /// opened, and [`Self::remove`] for one that this agent has. Succeeds if the port is closed afterwards, even if it
+    /// was not open.
     #[doc(hidden)]
     pub async fn close(&self, port: Port) -> Result<(), Error> {
         let result = if self.client.is_ipv6() {

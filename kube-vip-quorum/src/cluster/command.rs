@@ -102,15 +102,16 @@ impl Cluster {
     }
 
     /// Assigns `vip` to the host `to`, as a compare-and-swap. Every assignment gets a new number, its epoch, and this
-    /// one fails unless the VIP's current epoch is still `after`.
-    fn assign(&mut self, vip: IpAddr, after: u64, to: NodeId) -> Result<(), Refused> {
+    /// one fails unless the VIP's current epoch is still `expected_epoch`.
+    fn assign(&mut self, vip: IpAddr, expected_epoch: u64, to: NodeId) -> Result<(), Refused> {
         if !self.vips.contains_key(&vip) {
             return Err(Refused::NoSuchVip { vip });
         }
         self.check_member(to)?;
 
         let epoch = self.assignments.get(&vip).map_or(0, |assignment| assignment.epoch);
-        if epoch != after {
+        if epoch != expected_epoch {
+            // Another assignment was committed first.
             return Err(Refused::Overtaken { vip, epoch });
         }
 

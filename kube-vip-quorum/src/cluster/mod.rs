@@ -84,10 +84,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// The VIPs that are assigned to a host, each with its epoch.
+    /// Returns the VIPs that are assigned to the host `node`, each with the epoch of its assignment.
     pub fn of(&self, node: NodeId) -> impl Iterator<Item = (IpAddr, u64)> + '_ {
-        let own = self.assignments.iter().filter(move |(_, assignment)| assignment.node == node);
-        own.map(|(vip, assignment)| (*vip, assignment.epoch))
+        let assignments_of_node =
+            self.assignments.iter().filter(move |(_, assignment)| assignment.node == node);
+        assignments_of_node.map(|(vip, assignment)| (*vip, assignment.epoch))
     }
 
     /// Looks up a member by name.

@@ -46,8 +46,9 @@ impl Acknowledgements {
         *newest = (*newest).max(sent);
     }
 
-    /// Send time of the newest heartbeat acknowledged by a majority.
+    /// Returns the send time of the newest heartbeat that a majority has acknowledged.
     pub fn majority(&self) -> Option<Boot> {
+        // `agreed` finds the greatest value that a majority has reached or exceeded.
         self.voters.agreed(|voter| self.acknowledged.get(&voter).copied())
     }
 }

@@ -12,7 +12,7 @@ use crate::time::{Boot, Timing};
 #[derive(Clone, Debug)]
 pub struct Election {
     /// The maximum random delay before the first pre-vote round.
-    max_delay: Duration,
+    max_election_delay: Duration,
     next_round: Option<Boot>,
     round: u64,
     /// The hosts that have granted their pre-vote in the current round. Empty if no round is open.
@@ -21,13 +21,20 @@ pub struct Election {
 
 impl Election {
     pub fn new(timing: &Timing) -> Self {
-        Self { max_delay: timing.election, next_round: None, round: 0, pre_votes: BTreeSet::new() }
+        Self {
+            max_election_delay: timing.election,
+            next_round: None,
+            round: 0,
+            pre_votes: BTreeSet::new(),
+        }
     }
 
     /// Starts a Raft pre-vote round if one is due, and returns its number. Call every few milliseconds.
     ///
-    /// In a pre-vote, a host asks whether its peers would vote for it, before it starts a real election. `own_id` is
-    /// this host, which counts as a yes. No round starts before `may_vote_at`, and `random` provides jitter.
+    /// In a pre-vote, a host canvasses its peers: it asks whether they would vote for it, before it starts a real
+    /// election. `own_id` is this host, which counts as a yes. `random` provides jitter.
+    ///
+    /// No round starts before `may_vote_at`, because the last leader's VIP grants may be valid until then.
     pub fn canvass(
         &mut self,
         own_id: NodeId,
@@ -40,14 +47,14 @@ impl Election {
             return None;
         }
 
-        let due = *self.next_round.get_or_insert(now.plus(jitter(self.max_delay, random)));
+        let due = *self.next_round.get_or_insert(now.plus(jitter(self.max_election_delay, random)));
         if now < due {
             return None;
         }
 
         // Schedule the next round soon: pre-votes are cheap, a response may be lost, and peers may be allowed to vote
         // only a little later than this host.
-        let retry_delay = self.max_delay / 4 + jitter(self.max_delay, random) / 2;
+        let retry_delay = self.max_election_delay / 4 + jitter(self.max_election_delay, random) / 2;
         self.next_round = Some(now.plus(retry_delay));
 
         self.round += 1;
@@ -55,7 +62,7 @@ impl Election {
         Some(self.round)
     }
 
-    /// Records that `node` has granted its pre-vote in `round`, that is, it would elect this host. Returns true if that
+    /// Records that `node` is willing to elect this host: it has granted its pre-vote in `round`. Returns true if that
     /// completes a majority of `voters`, which closes the round.
     pub fn willing(&mut self, node: NodeId, round: u64, voters: &Voters) -> bool {
         // An open round always has this host's own pre-vote. The set is emptied when the round is won or cancelled.
@@ -72,11 +79,11 @@ impl Election {
         has_majority
     }
 
-    /// Records that this host has granted a pre-vote to a peer. Postpones this host's own next round, so that the two
-    /// do not split the vote.
+    /// Postpones this host's own next pre-vote round. Call it after encouraging a peer by granting that peer's
+    /// pre-vote, so that the two do not split the vote.
     pub fn encouraged(&mut self, random: u64, now: Boot) {
-        // The delay is between half and all of `max_delay`.
-        let delay = self.max_delay / 2 + jitter(self.max_delay, random) / 2;
+        // The delay is between half and all of `max_election_delay`.
+        let delay = self.max_election_delay / 2 + jitter(self.max_election_delay, random) / 2;
         let earliest = now.plus(delay);
         if self.next_round.is_none_or(|next_round| next_round < earliest) {
             self.next_round = Some(earliest);
@@ -87,7 +94,8 @@ impl Election {
     /// peer.
     pub fn voted(&mut self, random: u64, now: Boot) {
         self.pre_votes.clear();
-        self.next_round = Some(now.plus(self.max_delay * 2 + jitter(self.max_delay, random)));
+        self.next_round =
+            Some(now.plus(self.max_election_delay * 2 + jitter(self.max_election_delay, random)));
     }
 }
 

@@ -45,7 +45,7 @@ pub struct Holder {
     /// Per VIP, the last lease that was written to the kernel. It may have expired, or be a release.
     last_written: BTreeMap<IpAddr, Lease>,
     /// Per VIP, the newest epoch whose release has begun. It is never extended again.
-    ended_epochs: BTreeMap<IpAddr, u64>,
+    release_begun_epochs: BTreeMap<IpAddr, u64>,
     /// Per VIP, the newest epoch whose release is written to the kernel. Only these may be reported to the leader.
     released_epochs: BTreeMap<IpAddr, u64>,
 }
@@ -57,7 +57,7 @@ impl Holder {
             is_eligible: true,
             is_degraded: false,
             last_written: BTreeMap::new(),
-            ended_epochs: BTreeMap::new(),
+            release_begun_epochs: BTreeMap::new(),
             released_epochs: BTreeMap::new(),
         }
     }
@@ -67,7 +67,8 @@ impl Holder {
         self.is_eligible = is_eligible;
     }
 
-    /// Sets whether other hosts are preferred when a VIP is placed.
+    /// Sets whether this host is degraded. A degraded host is only a reserve: it gets a VIP only if no other host can
+    /// take it.
     pub fn set_reserve(&mut self, is_degraded: bool) {
         self.is_degraded = is_degraded;
     }
@@ -118,8 +119,10 @@ impl Holder {
         leases
     }
 
-    /// Converts the leader's time-limited grant of a VIP to a lease on this host's clock. `sent_at` is when this host
-    /// sent its request. Returns `None` if the grant is for an old assignment (epoch), or would not extend ownership.
+    /// Converts a grant from the leader, which lasts for a duration, to a lease with a deadline on this host's clock.
+    /// Returns `None` if the grant is for an outdated assignment of the VIP, or would not extend ownership.
+    ///
+    /// `sent_at` is when this host sent its request. All times count from boot.
     fn extended_lease(
         &self,
         granted: &Granted,
@@ -127,17 +130,20 @@ impl Holder {
         cluster: &Cluster,
         now: Boot,
     ) -> Option<Lease> {
-        let held = &granted.held;
-        let has_begun_release =
-            self.ended_epochs.get(&held.vip).is_some_and(|ended| *ended >= held.epoch);
-        if !self.is_assigned(cluster, held) || has_begun_release {
+        let assignment = &granted.held;
+        let has_begun_release = self
+            .release_begun_epochs
+            .get(&assignment.vip)
+            .is_some_and(|ended| *ended >= assignment.epoch);
+        if !self.is_assigned(cluster, assignment) || has_begun_release {
             return None;
         }
 
-        // Count from the request's send time, so that network delay cannot extend the lease. `shortened` subtracts a
-        // margin for clock drift.
-        let until = sent_at.plus(shortened(Duration::from_nanos(granted.remaining)));
-        let previous = self.last_written.get(&held.vip).filter(|lease| lease.epoch == held.epoch);
+        // Count from the request's send time, so that network delay cannot extend the lease.
+        let duration_less_clock_drift = shortened(Duration::from_nanos(granted.remaining));
+        let until = sent_at.plus(duration_less_clock_drift);
+        let previous =
+            self.last_written.get(&assignment.vip).filter(|lease| lease.epoch == assignment.epoch);
         if until <= now || previous.is_some_and(|previous| until <= previous.until) {
             return None;
         }
@@ -147,7 +153,7 @@ impl Holder {
             Some(previous) if previous.holds_at(now) => previous.since,
             _ => now,
         };
-        Some(Lease { vip: held.vip, since, until, epoch: held.epoch })
+        Some(Lease { vip: assignment.vip, since, until, epoch: assignment.epoch })
     }
 
     /// Handles a newly applied `cluster` state: begins to release the VIPs that it no longer assigns to this host.
@@ -184,7 +190,7 @@ impl Holder {
 
     /// Stops extending `epoch` of `vip` for good, and returns the lease that releases it in the kernel.
     fn begin_release(&mut self, vip: IpAddr, epoch: u64) -> Lease {
-        record_newest_epoch(&mut self.ended_epochs, vip, epoch);
+        record_newest_epoch(&mut self.release_begun_epochs, vip, epoch);
         Lease::release(vip, epoch)
     }
 }

@@ -45,7 +45,7 @@ pub enum MoveError {
 /// grants.
 #[derive(Clone, Debug)]
 pub struct LeaderState {
-    id: LeaderTerm,
+    term: LeaderTerm,
     timing: Timing,
     acknowledgements: Acknowledgements,
     term_start: Boot,
@@ -74,9 +74,10 @@ struct IssuedGrant {
 }
 
 impl IssuedGrant {
-    /// When the grant has certainly expired on its holder, allowing for clock drift.
+    /// The time since boot at which the grant has certainly expired on its holder.
     fn expires_at(&self, timing: &Timing) -> Boot {
-        self.heartbeat_sent_at.plus(timing.withheld())
+        let lease_plus_clock_drift = timing.withheld();
+        self.heartbeat_sent_at.plus(lease_plus_clock_drift)
     }
 }
 
@@ -86,13 +87,13 @@ struct PendingMove {
     epoch: u64,
     to: NodeId,
     /// The target host was requested explicitly.
-    is_requested: bool,
+    is_requested_by_admin: bool,
     /// The holder has confirmed that it has released the VIP.
     is_released: bool,
     /// The new assignment is proposed to the Raft log.
     is_proposed: bool,
     /// When the holder may next be prompted to send a grant request.
-    next_prompt_at: Boot,
+    next_nudge_at: Boot,
 }
 
 impl PendingMove {
@@ -101,11 +102,11 @@ impl PendingMove {
         Self {
             epoch,
             to,
-            is_requested: false,
+            is_requested_by_admin: false,
             is_released: false,
             is_proposed: false,
-            // The time of boot has passed, so the holder may be reminded to release the VIP at once.
-            next_prompt_at: Boot(0),
+            // Time zero is always in the past, so the first prompt to release the VIP is due at once.
+            next_nudge_at: Boot(0),
         }
     }
 }
@@ -114,32 +115,32 @@ impl LeaderState {
     /// Creates the state of a host that has just become the Raft leader, and so issues grants: time-limited permissions
     /// to hold a VIP. `voters` is the newest membership in the log, committed or not. `now` is the time since boot.
     pub fn new(
-        id: LeaderTerm,
+        term: LeaderTerm,
         timing: Timing,
         voters: Voters,
         origin: LeadershipOrigin,
         now: Boot,
     ) -> Self {
-        // An election waits until the previous leader's grants have expired. A leadership transfer, in which that
-        // leader has `Named` its successor, does not.
-        let max_grant_duration = timing.withheld();
+        let lease_plus_clock_drift = timing.withheld();
         let previous_leader_grants_end = match origin {
+            // The voters have waited for the previous leader's grants to expire before they voted.
             LeadershipOrigin::Elected { .. } => now,
-            LeadershipOrigin::Named => now.plus(max_grant_duration),
+            // The previous leader has handed over without that wait, so its grants may still be valid.
+            LeadershipOrigin::Named => now.plus(lease_plus_clock_drift),
         };
 
         // A leader that was replaced by an election counts as dead until it sends a grant request. Hosts without an
         // entry here count as alive at first.
         let mut last_request = BTreeMap::new();
         if let LeadershipOrigin::Elected { after: Some(previous_leader) } = origin
-            && previous_leader != id.leader
+            && previous_leader != term.leader
         {
             let no_request = LastRequest { at: None, is_eligible: true, is_degraded: false };
             last_request.insert(previous_leader, no_request);
         }
 
         Self {
-            id,
+            term,
             timing,
             acknowledgements: Acknowledgements::new(voters),
             term_start: now,
@@ -152,11 +153,12 @@ impl LeaderState {
         }
     }
 
+    /// Returns this leader's term: the Raft term number, with the leader's node ID.
     pub fn id(&self) -> LeaderTerm {
-        self.id
+        self.term
     }
 
-    /// The voters' heartbeat acknowledgements.
+    /// Returns the record (ledger) of which heartbeats each voter has acknowledged.
     pub fn ledger(&mut self) -> &mut Acknowledgements {
         &mut self.acknowledgements
     }
@@ -177,7 +179,8 @@ impl LeaderState {
     /// Handles a host's request for grants, the time-limited permissions to hold its VIPs. Tells the host to release
     /// the VIPs that are moving away, and grants it the others while a majority acknowledges this leader.
     ///
-    /// `cluster` must include a log entry of this term, because until then the leader does not know what is committed.
+    /// `cluster` is the applied state. The caller must wait until a log entry of this term has been applied to it,
+    /// because until then the leader does not know what is committed.
     pub fn answer(
         &mut self,
         request: &GrantRequest,
@@ -205,17 +208,18 @@ impl LeaderState {
             }
         }
 
-        let leader_term = self.id;
+        let leader_term = self.term;
         GrantResponse { tenure: leader_term, granted, release }
     }
 
-    /// Records that the sender of `request` is alive, whether it can serve VIPs, and which ones it has released.
+    /// Records that the sender of `request` is alive, whether it can serve VIPs (`fit`), whether others are preferred
+    /// to it (`reserve`), and which VIPs it has released.
     fn record_request(&mut self, request: &GrantRequest, cluster: &Cluster, now: Boot) {
         let last_request =
             LastRequest { at: Some(now), is_eligible: request.fit, is_degraded: request.reserve };
         self.last_request.insert(request.node, last_request);
-        for held in &request.released {
-            self.record_release(request.node, held, cluster);
+        for released in &request.released {
+            self.record_release(request.node, released, cluster);
         }
     }
 
@@ -227,16 +231,16 @@ impl LeaderState {
 
     /// Records that `node` has released a VIP, so that it can be reassigned at once. Ignores the release if its epoch,
     /// the number of the assignment, is not the current one.
-    fn record_release(&mut self, node: NodeId, held: &Held, cluster: &Cluster) {
-        let Held { vip, epoch } = *held;
+    fn record_release(&mut self, node: NodeId, released: &Held, cluster: &Cluster) {
+        let Held { vip, epoch } = *released;
         let is_current_assignment =
             cluster.assignments.get(&vip) == Some(&Assignment { node, epoch });
         if !is_current_assignment {
             return;
         }
 
-        // A host never takes back an assignment that it has released. If no move is pending, start one to the same
-        // host, so that the VIP is assigned again.
+        // The host will never serve this epoch again, so the VIP needs a new one. If no move is pending, start a move
+        // to the same host, which gives it a new epoch.
         let pending = self.moves.entry(vip).or_insert(PendingMove::new(epoch, node));
         if pending.epoch == epoch {
             pending.is_released = true;
@@ -251,8 +255,8 @@ impl LeaderState {
         }
     }
 
-    /// Requests that a VIP move to the host `name`. This only records the move; [`LeaderState::plan`] proposes it once
-    /// that is safe.
+    /// Requests, on behalf of an administrator, that a VIP move to the host `name`. This only records the move;
+    /// [`LeaderState::plan`] proposes it once that is safe.
     ///
     /// # Errors
     ///
@@ -280,7 +284,7 @@ impl LeaderState {
         // A move that is already proposed to the log cannot be redirected.
         if !pending.is_proposed {
             pending.to = to;
-            pending.is_requested = true;
+            pending.is_requested_by_admin = true;
         }
         Ok(())
     }
@@ -300,8 +304,9 @@ impl LeaderState {
         if host.drained {
             return Err(MoveError::Drained(name.to_owned()));
         }
-        let has_recent_request = self.asks(to, now);
-        if !has_recent_request {
+        // A running host regularly asks the leader to renew its grants.
+        let has_asked_recently = self.asks(to, now);
+        if !has_asked_recently {
             return Err(MoveError::Silent(name.to_owned()));
         }
 
@@ -386,7 +391,7 @@ impl LeaderState {
         // Only moves that an administrator has requested constrain the placement. The others result from it.
         let mut requested = BTreeMap::new();
         for (vip, pending) in &self.moves {
-            if pending.is_requested {
+            if pending.is_requested_by_admin {
                 requested.insert(*vip, pending.to);
             }
         }
@@ -394,14 +399,14 @@ impl LeaderState {
         assign::place(&cluster.vips, &holders, &requested, &candidates)
     }
 
-    /// Starts, redirects or cancels the move of a VIP, so that it ends up on `target`. That is `None` if no host can
-    /// hold the VIP.
+    /// Starts, redirects or cancels the move of a VIP, so that it ends up on `target`. `target` is `None` if no host
+    /// can hold the VIP.
     fn update_move(&mut self, vip: &IpAddr, target: Option<NodeId>, cluster: &Cluster) {
-        let assigned_host = cluster.assignments.get(vip).map(|assignment| assignment.node);
-        let new_host = target.filter(|target| Some(*target) != assigned_host);
+        let current_host = cluster.assignments.get(vip).map(|assignment| assignment.node);
+        let target_if_different = target.filter(|target| Some(*target) != current_host);
 
         let Some(pending) = self.moves.get_mut(vip) else {
-            if let Some(to) = new_host {
+            if let Some(to) = target_if_different {
                 self.moves.insert(*vip, PendingMove::new(epoch_of(cluster, vip), to));
             }
             return;
@@ -411,8 +416,9 @@ impl LeaderState {
             return;
         }
 
-        // A VIP that its holder has already released must be assigned again, even if to the same host.
-        let is_move_needed = new_host.is_some() || pending.is_released;
+        // A VIP that its holder has already released must be assigned again, even if to the same host. Without a
+        // target, that move stays pending as it is.
+        let is_move_needed = target_if_different.is_some() || pending.is_released;
         if !is_move_needed {
             self.moves.remove(vip);
         } else if let Some(to) = target {
@@ -420,34 +426,36 @@ impl LeaderState {
         }
     }
 
-    /// Records that the state machine rejected a proposal, so that it is planned again.
+    /// Records that the Raft state machine has refused a proposed `command`, so that the move is planned again.
     pub fn refused(&mut self, command: &Command) {
-        if let Command::Assign { vip, after, .. } = command
+        if let Command::Assign { vip, after: expected_epoch, .. } = command
             && let Some(pending) = self.moves.get_mut(vip)
-            && pending.epoch == *after
+            && pending.epoch == *expected_epoch
         {
             pending.is_proposed = false;
         }
     }
 
-    /// Returns the hosts that must release a VIP which is moving away, and schedules their next reminder for one
-    /// heartbeat interval later. A host learns of the move only from the response to its next grant request, so the
-    /// caller should prompt it to send one.
+    /// Returns the hosts to nudge now, and postpones each one's next nudge by a heartbeat interval.
+    ///
+    /// These hosts must release a VIP that is moving away. They learn that only from the response to a grant request,
+    /// so the caller should nudge them to send one.
     pub fn to_nudge(&mut self, cluster: &Cluster, now: Boot) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for (vip, pending) in &mut self.moves {
-            let is_prompt_due =
-                !pending.is_released && !pending.is_proposed && now >= pending.next_prompt_at;
-            if is_prompt_due && let Some(assignment) = cluster.assignments.get(vip) {
-                pending.next_prompt_at = now.plus(self.timing.heartbeat);
+            // A move is proposed only once the old grant has ended, so its holder then has nothing left to release.
+            let is_nudge_due =
+                !pending.is_released && !pending.is_proposed && now >= pending.next_nudge_at;
+            if is_nudge_due && let Some(assignment) = cluster.assignments.get(vip) {
+                pending.next_nudge_at = now.plus(self.timing.heartbeat);
                 nodes.insert(assignment.node);
             }
         }
         nodes
     }
 
-    /// The next time at which a timeout may change the result of [`LeaderState::plan`]: a grant of this or the
-    /// previous leader expires, or a silent host begins to count as dead.
+    /// Returns the next deadline at which a timeout may change the result of [`LeaderState::plan`]: a grant of this or
+    /// the previous leader expires, or a silent host begins to count as dead.
     pub fn wake(&self, now: Boot) -> Option<Boot> {
         let grant_expiries = self
             .grants
@@ -463,13 +471,17 @@ impl LeaderState {
         grant_expiries.chain(host_timeouts).filter(|at| *at > now).min()
     }
 
-    /// Whether a host has sent a request recently and is eligible to hold VIPs.
+    /// Whether a host is running and eligible to hold VIPs. A host that has sent no request yet counts as both at the
+    /// start of the term.
     pub fn alive(&self, node: NodeId, now: Boot) -> bool {
-        self.last_request.get(&node).is_none_or(|last_request| last_request.is_eligible)
-            && self.asks(node, now)
+        let last_request = self.last_request.get(&node);
+        let is_eligible = last_request.is_none_or(|request| request.is_eligible);
+        let has_asked_recently = self.asks(node, now);
+        is_eligible && has_asked_recently
     }
 
-    /// Whether a host has sent this leader a grant request recently, and so is running, even if it cannot hold VIPs.
+    /// Whether the host `node` still asks this leader for grants, and so is running, even if it cannot hold VIPs. At
+    /// the start of the term, a host gets one timeout to send its first request.
     pub fn asks(&self, node: NodeId, now: Boot) -> bool {
         let is_recent = |at: Boot| now < at.plus(self.timing.dead_after);
         match self.last_request.get(&node) {
@@ -479,12 +491,11 @@ impl LeaderState {
         }
     }
 
-    /// Whether a majority of the voters has sent this leader a grant request recently.
+    /// Whether a majority of the voters still asks this leader for grants.
     pub fn is_asked(&self, now: Boot) -> bool {
-        let has_recent_request = |voter| self.asks(voter, now);
+        let has_asked_recently = |voter| self.asks(voter, now);
         let voters = self.acknowledgements.voters();
-        // `agree` tests whether the condition holds for a majority.
-        voters.agree(has_recent_request)
+        voters.agree(has_asked_recently)
     }
 
     /// The hosts to which VIPs may be assigned: those that are alive and not drained. A host that has reported itself

@@ -24,10 +24,13 @@ pub struct Voter {
 }
 
 impl Voter {
-    /// Creates a voter that does not vote at first. Acknowledgements are not persisted, so it must assume that the
-    /// previous process acknowledged a heartbeat just now, and wait for the grants based on that to expire.
-    /// `previous_lease` is the lease duration of that process, or 0 if unknown.
+    /// Creates a voter that does not vote at first.
+    ///
+    /// The previous process may have acknowledged a leader's heartbeat just before it stopped, and so let that leader
+    /// grant VIPs. This host must not vote until those grants have expired. `previous_lease` is the lease duration of
+    /// that process, or 0 if unknown.
     pub fn new(timing: &Timing, previous_lease: Duration, now: Boot) -> Self {
+        // Each period is a lease duration plus a margin for clock drift.
         let withholding_period = timing.withheld();
         let previous_period = lengthened(previous_lease);
         let may_vote_at = now.plus(withholding_period.max(previous_period));
@@ -72,7 +75,7 @@ impl Voter {
         if is_transfer || left.is_zero() { Ok(()) } else { Err(Withheld { left }) }
     }
 
-    /// Prepares for this host's campaign: from here on, it acknowledges no heartbeat of `current_leader` (if there is
+    /// Makes this host stand for election: from here on, it acknowledges no heartbeat of `current_leader` (if there is
     /// one), even before its new vote is persisted. Returns whether the host may campaign.
     ///
     /// If this host is that leader, changes nothing and returns false: it must go on acknowledging its own heartbeats.

@@ -36,9 +36,11 @@ impl Voters {
         self.0.iter().any(|set| set.contains(&node))
     }
 
-    /// Whether `yes` holds for a majority of every set.
-    pub fn agree(&self, yes: impl Fn(NodeId) -> bool) -> bool {
-        self.agreed(|node| yes(node).then_some(())).is_some()
+    /// Whether `condition` holds for a majority of the voters. During a membership change, that needs a majority of
+    /// both the old and the new voters.
+    pub fn agree(&self, condition: impl Fn(NodeId) -> bool) -> bool {
+        // Give a value only to the voters that meet the condition. `agreed` returns `Some` if a majority has one.
+        self.agreed(|node| condition(node).then_some(())).is_some()
     }
 
     /// The greatest value that a majority of every voter set has reached or exceeded, like Raft's commit index.

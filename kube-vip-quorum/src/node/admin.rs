@@ -67,6 +67,7 @@ impl Inner {
         let mut last_reason = "no leader is elected".to_owned();
 
         while Instant::now() < deadline {
+            // The leader according to this host's persisted vote, which may name this host.
             let current_leader = self.store.follows();
             if let Some(LeaderTerm { leader, .. }) = current_leader {
                 let result = if leader == self.store.node() {
@@ -108,11 +109,11 @@ impl Inner {
 
     /// Executes an administrator's command, mostly by writing to the Raft log. Fails if this host is not the leader.
     pub(super) async fn execute(&self, command: &AdminCommand) -> Result<(), AdminError> {
-        // `Describe` updates a host's record, and copies the `drained` flag from the old one. Without this lock, it
+        // `Describe` overwrites a host's record, and copies the `drained` flag from the old one. Without this lock, it
         // could undo a concurrent `Drain`.
         let _records_lock = match command {
             AdminCommand::Drain { .. } | AdminCommand::Describe { .. } => {
-                Some(self.host_records.lock().await)
+                Some(self.host_records_lock.lock().await)
             }
             _ => None,
         };
@@ -130,8 +131,8 @@ impl Inner {
             }
             AdminCommand::Remove { host } => {
                 let node = member_id(cluster, host)?;
-                // Forbid the host to rejoin.
-                self.write(Command::Admit { name: host.clone(), admitted: false }).await?;
+                let ban_from_rejoining = Command::Admit { name: host.clone(), admitted: false };
+                self.write(ban_from_rejoining).await?;
                 self.remove_member(node).await
             }
             // Unlike `Remove`, this only drops a host that is down, which may rejoin when it returns.
@@ -208,18 +209,20 @@ impl Inner {
     }
 
     /// Confirms that a host is down, by waiting until it has sent the leader no request for `UNRESPONSIVE_TIMEOUT`.
-    /// Requests during an initial grace period only restart that wait, since they may have been delayed. A later one
-    /// makes this fail.
+    /// Fails if it still sends requests after a grace period, which has the same length.
     async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
         let started_at = Instant::now();
         let grace_period_end = started_at + UNRESPONSIVE_TIMEOUT;
         let mut last_active_at = started_at;
 
         while last_active_at.elapsed() < UNRESPONSIVE_TIMEOUT {
+            // A request restarts the wait. During the grace period that is all, since the request may have been
+            // delayed.
             if self.has_recent_grant_request(node)? {
                 last_active_at = Instant::now();
             }
-            if last_active_at >= grace_period_end {
+            let is_active_after_grace_period = last_active_at >= grace_period_end;
+            if is_active_after_grace_period {
                 let why = format!(
                     "{name} is still active; remove it with `kube-vip peers remove {name}`"
                 );
@@ -230,7 +233,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether `node` has sent a grant request recently. Fails if this host is not the leader.
+    /// Whether `node` has recently asked this leader for grants. Fails if this host is not the leader.
     fn has_recent_grant_request(&self, node: NodeId) -> Result<bool, AdminError> {
         let guard = self.leader_state();
         let leader_state = guard.as_ref().ok_or_else(not_leading)?;

@@ -18,7 +18,8 @@ use crate::time::Boot;
 const STALE_AFTER: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// Sets this host's health check results, by check key, and reports changes to the leader at once.
+    /// Sets what this host sees of the backends: its health check results, by check key. Changes are reported to the
+    /// leader at once.
     ///
     /// The leader combines the results of all hosts, and lists the backends that a majority finds down in
     /// [`Cluster::unready`](crate::cluster::Cluster).
@@ -34,8 +35,10 @@ impl Node {
     /// cluster.
     pub async fn catch_up(&self, within: Duration) {
         if self.inner.store.cluster().is_some() {
-            let mut status = self.standing();
-            let _ = timeout(within, status.wait_for(|status| status.agreeing)).await;
+            let mut status_watch = self.standing();
+            // `agreeing` is set while this host's copy of the replicated state is up to date.
+            let caught_up = status_watch.wait_for(|status| status.agreeing);
+            let _ = timeout(within, caught_up).await;
         }
     }
 }
@@ -63,7 +66,10 @@ impl Inner {
     /// Whether this host was recently in sync with the leader.
     pub(super) fn is_synced(&self, now: Boot) -> bool {
         let synced_at = *self.synced_at.lock().unwrap_or_else(PoisonError::into_inner);
-        synced_at > Boot(0) && now < synced_at.plus(STALE_AFTER + 4 * self.settings.timing.lease)
+        let has_ever_synced = synced_at > Boot(0);
+        // This is long enough to outlast an election.
+        let max_age = STALE_AFTER + 4 * self.settings.timing.lease;
+        has_ever_synced && now < synced_at.plus(max_age)
     }
 
     /// On the leader, combines the live hosts' health check reports, and proposes to the Raft log each backend whose
@@ -77,30 +83,33 @@ impl Inner {
         applied: &Applied,
         now: Boot,
     ) {
-        // A majority must both acknowledge this leader's heartbeats and send it grant requests ("ask" it). Only the
-        // requests carry the health reports.
+        // A majority must both acknowledge this leader's heartbeats, and ask it for grants. Only those requests carry
+        // the health reports.
         let has_majority_support = leader_state.grants_until(now).is_some();
         let is_majority_alive = leader_state.is_asked(now);
         if !has_majority_support || !is_majority_alive {
             return;
         }
 
-        // A host counts as alive if it has asked recently.
         let hosts = applied.cluster.hosts.keys().copied();
-        let alive: BTreeSet<_> = hosts.filter(|node| leader_state.asks(*node, now)).collect();
+        let recently_asking_hosts: BTreeSet<_> =
+            hosts.filter(|node| leader_state.asks(*node, now)).collect();
         let term = leader_state.id();
-        let changes = self.aggregator(term).judge(alive, &applied.cluster.unready);
-        if changes.is_empty() {
+        let readiness_changes =
+            self.aggregator(term).judge(recently_asking_hosts, &applied.cluster.unready);
+        if readiness_changes.is_empty() {
             return;
         }
 
-        for (backend, ready) in &changes {
+        for (backend, ready) in &readiness_changes {
             let state = if *ready { "ready" } else { "unready" };
             tracing::info!(%backend, "marking backend {state} on all hosts");
         }
 
         let inner = Arc::clone(self);
-        self.spawn(async move { inner.commit_readiness(term, Command::Ready(changes)).await });
+        self.spawn(
+            async move { inner.commit_readiness(term, Command::Ready(readiness_changes)).await },
+        );
     }
 
     /// Writes changes of backend readiness to the Raft log. Whether or not that succeeds, it then lets the aggregator

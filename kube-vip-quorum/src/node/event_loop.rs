@@ -87,6 +87,7 @@ impl Inner {
     async fn stop_participating(&self, failure: String) {
         self.failed.store(true, Ordering::Relaxed);
         self.leader_state().take();
+        // The error may be that this host is leaving its cluster to merge into another. Its Raft state must then go.
         self.discard_state_if_merging().await;
 
         self.set_error(Some(failure));
@@ -163,7 +164,8 @@ impl Inner {
         let now = self.clock.now();
         let mut due = self.next_timer(state, now);
 
-        // A candidate votes for itself, so it cannot start an election until it may vote again.
+        // A host withholds its vote until the leader's VIP grants have expired. A candidate votes for itself, so it
+        // cannot start an election before then.
         let may_vote_at = self.voter.lock().await.until();
         let is_possible_candidate = self.leader_state().is_none() && self.is_voter();
         if is_possible_candidate && may_vote_at > now {
@@ -185,15 +187,14 @@ impl Inner {
         let mut due = state.next_grant_request;
         if let Some(leader_state) = &*self.leader_state() {
             due = due.min(state.next_heartbeat);
-            let next_placement_timeout = leader_state.wake(now);
-            if let Some(placement_timeout) = next_placement_timeout {
-                due = due.min(placement_timeout);
+            let next_placement_deadline = leader_state.wake(now);
+            if let Some(placement_deadline) = next_placement_deadline {
+                due = due.min(placement_deadline);
             }
         }
 
-        // `holding` yields this host's valid leases.
-        let first_expiry = self.holder().holding(now).map(|lease| lease.until).min();
-        if let Some(expiry) = first_expiry {
+        let first_own_lease_expiry = self.holder().holding(now).map(|lease| lease.until).min();
+        if let Some(expiry) = first_own_lease_expiry {
             due = due.min(expiry);
         }
         due
@@ -253,21 +254,21 @@ impl Inner {
             return None;
         }
 
-        // The vote counts only once it is on disk, as for every other voter. `follows` returns the leader and term of
-        // that vote, even if the leader is this host.
-        let persisted_term = self.store.follows();
-        (persisted_term == Some(term)).then_some(term)
+        // The vote counts only once it is on disk, as for every other voter.
+        let term_in_persisted_vote = self.store.follows();
+        (term_in_persisted_vote == Some(term)).then_some(term)
     }
 
-    /// Whether a term that begins at `now` (time since boot) comes from an election, or from a transfer in which the
-    /// previous leader has `Named` this host.
+    /// Whether a term that begins at `now` (time since boot) comes from an election, or from a handover in which the
+    /// previous leader has `Named` this host as its successor.
     ///
-    /// The difference matters because the previous leader's VIP grants may still be valid after a transfer. Once enough
-    /// time has passed for them to expire, a transfer counts as an election.
+    /// After a handover, the previous leader's VIP grants may still be valid. Once they must have expired, a handover
+    /// counts as an election.
     fn leadership_origin(&self, previous_leader: Option<NodeId>, now: Boot) -> LeadershipOrigin {
         let transferred_at = *self.transferred_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let max_grant_duration = self.settings.timing.withheld();
-        let is_recent_transfer = transferred_at.is_some_and(|at| now < at.plus(max_grant_duration));
+        let lease_plus_clock_drift = self.settings.timing.withheld();
+        let is_recent_transfer =
+            transferred_at.is_some_and(|at| now < at.plus(lease_plus_clock_drift));
         if is_recent_transfer {
             LeadershipOrigin::Named
         } else {
@@ -275,8 +276,7 @@ impl Inner {
         }
     }
 
-    /// On the leader, sends a heartbeat to every voter. `round` counts these calls; every few rounds, openraft's own
-    /// heartbeat is triggered too.
+    /// On the leader, sends a heartbeat to every voter. `round` counts these calls.
     async fn send_heartbeats(self: &Arc<Self>, round: u32) {
         let (term, sent_at, voters) = {
             let mut guard = self.leader_state();
@@ -284,6 +284,7 @@ impl Inner {
             let term = leader_state.id();
             let acknowledgements = leader_state.ledger();
             let sent_at = self.clock.now();
+            // Record the send time, because only acknowledgements of heartbeats that were really sent count.
             acknowledgements.sending(sent_at);
             (term, sent_at, acknowledgements.voters().all())
         };
@@ -298,6 +299,7 @@ impl Inner {
             }
         }
 
+        // openraft's own heartbeat updates the hosts that have missed the last log entry.
         if round.is_multiple_of(RAFT_HEARTBEAT_EVERY) {
             self.trigger_raft_heartbeat();
         }
@@ -343,8 +345,9 @@ impl Inner {
         self.spawn(async move { inner.renew_grants(leader).await });
     }
 
-    /// Asks the leader to renew this host's grants, the time-limited permissions to hold its VIPs, and writes the
-    /// resulting leases to the kernel. The request also carries this host's backend health report.
+    /// Asks the leader to renew this host's grants, the time-limited permissions to hold its VIPs. Converts them to
+    /// leases, which have deadlines on this host's clock, and writes those to the kernel. The request also carries this
+    /// host's backend health report.
     async fn renew_grants(self: &Arc<Self>, leader_term: LeaderTerm) {
         // Read the clock before sending: the lease is counted from this time.
         let sent_at = self.clock.now();
@@ -356,7 +359,8 @@ impl Inner {
         let request = RenewRequest { grants: grant_request, health: health_report.clone() };
         let Some(response) = self.ask_leader(leader_term.leader, request).await else { return };
 
-        // Adopt the leader's seed for the load balancer's hash tables before `mark_synced`, which startup waits for.
+        // All hosts hash connections with the leader's seed. Adopt it before this host is marked as synced below,
+        // because a starting agent waits for that mark.
         if let (Some(keyring), Some(seed)) = (self.settings.protection.keyring(), response.seed) {
             keyring.adopt_seed(seed);
         }
@@ -410,15 +414,17 @@ impl Inner {
     /// Whether a VIP assigned to this host has no valid lease.
     fn awaits_grant(&self, applied: &Applied, now: Boot) -> bool {
         let holder = self.holder();
-        let mut assigned = applied.cluster.of(self.store.node());
-        assigned.any(|(vip, _)| !holder.holding(now).any(|lease| lease.vip == vip))
+        let has_valid_lease = |vip: IpAddr| holder.holding(now).any(|lease| lease.vip == vip);
+        let mut assigned_vips = applied.cluster.of(self.store.node());
+        assigned_vips.any(|(vip, _epoch)| !has_valid_lease(vip))
     }
 
     /// Releases the VIPs that are no longer assigned to this host, by writing an empty lease for each to the kernel.
     /// Returns true if at least one was released.
-    fn release_unassigned(&self, applied: &Applied) -> bool {
+    fn release_unassigned(&self, applied_state: &Applied) -> bool {
         let mut holder = self.holder();
-        let empty_leases = holder.applied(&applied.cluster);
+        // Tell the holder about the new state. It stops extending the lost VIPs, and returns a lease that ends each.
+        let empty_leases = holder.applied(&applied_state.cluster);
         self.write_leases(&mut holder, empty_leases)
     }
 
@@ -450,6 +456,7 @@ impl Inner {
             return;
         }
 
+        // This host withholds its vote until the last leader's VIP grants have expired.
         let may_vote_at = self.voter.lock().await.until();
         let jitter_source = random();
         // This starts a pre-vote round if the election timer has expired.
@@ -497,7 +504,8 @@ impl Inner {
         });
     }
 
-    /// Records that `voter` has granted this host its pre-vote. Returns true if that completes a majority.
+    /// Records that `voter` is willing to elect this host, having granted its pre-vote in `round`. Returns true if that
+    /// completes a majority.
     fn count_pre_vote(&self, voter: NodeId, round: u64, voters: &Voters) -> bool {
         self.election().willing(voter, round, voters)
     }
@@ -547,8 +555,8 @@ impl Inner {
         });
     }
 
-    /// Writes a VIP assignment to the Raft log. If the state machine rejects it while this host still leads in `term`,
-    /// the leader will plan it again. Wakes the event loop in any case.
+    /// Writes a VIP assignment to the Raft log. If the state machine refuses it and this host still leads in `term`,
+    /// records that refusal, so that the assignment is planned again. Wakes the event loop in any case.
     async fn propose(self: &Arc<Self>, term: LeaderTerm, command: Command) {
         let result = self.raft.client_write(command.clone()).await;
 

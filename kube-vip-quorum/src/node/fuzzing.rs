@@ -16,24 +16,25 @@ const LEADER: NodeId = 1;
 /// Simulated time between input lines.
 const STEP: Duration = Duration::from_millis(20);
 
-/// Fuzzes the handling of peer messages. Feeds one JSON request or response per line to a leader that applies its
-/// proposals immediately, and panics if an invariant is violated.
+/// Fuzz target for peer messages: the questions that peers ask a leader, and its answers. Feeds one JSON request or
+/// response per line to a leader that applies its proposals immediately, and panics if an invariant is violated.
 pub fn question(bytes: &[u8]) {
-    let id = LeaderTerm { term: 1, leader: LEADER };
+    let term = LeaderTerm { term: 1, leader: LEADER };
     let timing = Timing::default();
     // The simulated clock, which counts from boot.
     let mut now = Boot(0).plus(STEP);
     let voters = Voters::new([BTreeSet::from([LEADER])]);
     let origin = LeadershipOrigin::Elected { after: None };
-    let mut leader = LeaderState::new(id, timing, voters, origin, now);
+    let mut leader = LeaderState::new(term, timing, voters, origin, now);
     let mut cluster = Cluster::default();
-    let mut aggregator = HealthAggregator::new(id);
+    let mut aggregator = HealthAggregator::new(term);
 
     for line in bytes.split(|byte| *byte == b'\n') {
         now = now.plus(STEP);
         // Record a heartbeat as sent and acknowledged. The leader is the only voter, so that lets it issue grants.
-        leader.ledger().sending(now);
-        leader.ledger().acknowledged(LEADER, now);
+        let heartbeat_acknowledgements = leader.ledger();
+        heartbeat_acknowledgements.sending(now);
+        heartbeat_acknowledgements.acknowledged(LEADER, now);
 
         if let Ok(Response::Renew(response)) = serde_json::from_slice(line) {
             check_leases(&response, &cluster, now);
@@ -78,7 +79,8 @@ fn handle_request(
     }
 }
 
-/// Checks that no lease that a host derives from `response` ends before it begins.
+/// Lets a new host handle the leader's `response`, and checks that none of the resulting VIP leases ends before it
+/// begins.
 fn check_leases(response: &RenewResponse, cluster: &Cluster, now: Boot) {
     let sent_at = now;
     let leases = Holder::new(LEADER).answered(sent_at, &response.grants, cluster, now);
@@ -104,29 +106,29 @@ fn check_renewal(
     let sender = request.grants.node;
     let response = leader.answer(&request.grants, cluster, now);
     let assigned_to_sender: BTreeSet<_> = cluster.of(sender).collect();
-    let granted = response.granted.iter().map(|granted| granted.held);
-    for Held { vip, epoch } in granted.chain(response.release) {
+    let granted_assignments = response.granted.iter().map(|grant| grant.held);
+    for Held { vip, epoch } in granted_assignments.chain(response.release) {
         assert!(assigned_to_sender.contains(&(vip, epoch)));
     }
 
-    // `take` merges the report, and returns the sequence number to acknowledge.
+    // The aggregator takes in the report, and returns the sequence number to acknowledge.
     let acknowledged = aggregator.take(sender, &request.health);
     let acknowledged_again = aggregator.take(sender, &request.health);
     assert_eq!(acknowledged_again, acknowledged, "duplicate reports are idempotent");
 }
 
-/// The command that updates the backends' readiness from the reports of the hosts with a recent grant request. The
-/// aggregator treats it as committed at once.
+/// Builds the command that updates the backends' readiness, from the reports of the hosts that have recently asked the
+/// leader for grants. The aggregator treats it as committed at once.
 fn readiness_changes(
     leader: &LeaderState,
     aggregator: &mut HealthAggregator,
     cluster: &Cluster,
     now: Boot,
 ) -> Command {
-    let has_recent_request = |node: &NodeId| leader.asks(*node, now);
-    let alive = cluster.hosts.keys().copied().filter(has_recent_request).collect();
-    let changes = aggregator.judge(alive, &cluster.unready);
+    let has_asked_recently = |node: &NodeId| leader.asks(*node, now);
+    let alive = cluster.hosts.keys().copied().filter(has_asked_recently).collect();
+    let changed_verdicts = aggregator.judge(alive, &cluster.unready);
     // Mark the proposal as committed, so that the aggregator can make the next one.
     aggregator.settled();
-    Command::Ready(changes)
+    Command::Ready(changed_verdicts)
 }

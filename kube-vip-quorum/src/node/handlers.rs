@@ -40,10 +40,11 @@ impl Handler for Inner {
         })
     }
 
-    /// Handles an application message, as opposed to a quorum RPC, by passing it to the registered receiver. Sends no
-    /// response if there is none, or if `peer`, as identified in the handshake, is not a member.
-    fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
-        let response = self.pass_to_receiver(&peer, body);
+    /// Handles an application message, which travels aside from the quorum's RPCs, by passing it to the registered
+    /// receiver. `sender` is the peer's identity from the handshake. Sends no response if there is no receiver, or the
+    /// sender is not a member.
+    fn aside(self: Arc<Self>, sender: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
+        let response = self.pass_to_receiver(&sender, body);
         Box::pin(async move {
             match response {
                 Some(response) => response.await,
@@ -57,7 +58,8 @@ impl Inner {
     /// Dispatches a peer's RPC to its handler. Returns `None` to send no response, for example to a request that names
     /// another node than its sender.
     async fn respond(self: &Arc<Self>, peer: &Hello, request: Request) -> Option<Response> {
-        // Until it has joined a cluster, a host serves only join and pre-vote requests.
+        // Until it has joined a cluster, a host serves only join requests, and pre-votes, which leave its Raft state
+        // unchanged.
         let has_joined = self.store.cluster().is_some();
 
         Some(match request {
@@ -65,7 +67,9 @@ impl Inner {
                 Response::Joined(self.join(node, host).await)
             }
             Request::Join { .. } => return None,
-            Request::PreVote { last } => Response::PreVote(self.grant_pre_vote(last).await),
+            Request::PreVote { last: last_log_id } => {
+                Response::PreVote(self.grant_pre_vote(last_log_id).await)
+            }
             _ if !has_joined => return None,
             Request::Append(request) => Response::Append(self.raft.append_entries(request).await),
             Request::Snapshot(request) => {
@@ -117,10 +121,12 @@ impl Inner {
         is_member || self.applied.borrow().cluster.hosts.contains_key(&node)
     }
 
-    /// Acknowledges a leader's heartbeat, if this host follows it.
-    pub(super) async fn acknowledge(&self, leader: LeaderTerm) -> bool {
+    /// Handles a heartbeat from `sender`, and returns whether this host acknowledges it. That requires `sender` to be
+    /// the leader in this host's persisted vote.
+    pub(super) async fn acknowledge(&self, sender: LeaderTerm) -> bool {
         let mut voter = self.voter.lock().await;
-        voter.heartbeat(leader, self.store.follows(), self.clock.now())
+        let current_leader = self.store.follows();
+        voter.heartbeat(sender, current_leader, self.clock.now())
     }
 
     /// Handles a Raft vote request. Denies it while the current leader's VIP grants may be valid, and otherwise lets
@@ -184,10 +190,10 @@ impl Inner {
             return;
         }
 
-        // Stop acknowledging the current leader. That is refused if this host is the leader itself, which happens
-        // between its election and the event loop's creation of the leader state.
-        let has_become_candidate = voter.stands(self.store.node(), current_leader);
-        if !has_become_candidate {
+        // Stand for election, which stops this host from acknowledging the current leader's heartbeats. That fails if
+        // this host has just been elected itself, and the event loop has not created its leader state yet.
+        let may_stand = voter.stands(self.store.node(), current_leader);
+        if !may_stand {
             return;
         }
 
@@ -221,8 +227,10 @@ impl Inner {
                 self.aggregator(leader_state.id()).take(sender, &request.health);
 
             // A leader that can no longer grant may have been replaced, so its log index may be outdated.
-            let can_grant = leader_state.grants_until(now).is_some();
+            let grant_deadline = leader_state.grants_until(now);
+            let can_grant = grant_deadline.is_some();
             let leader_index = can_grant.then_some(applied.index);
+            // All hosts adopt the leader's seed, so that their load balancers hash connections alike.
             let hash_seed = self.settings.protection.keyring().map(Keyring::seed);
             RenewResponse { grants, health_acknowledged, leader_index, seed: hash_seed }
         };

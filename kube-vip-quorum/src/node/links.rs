@@ -57,7 +57,8 @@ impl Links {
     }
 
     pub(super) fn hello(&self) -> Hello {
-        self.hello_builder()()
+        let build_hello = self.hello_builder();
+        build_hello()
     }
 
     /// A client for a peer whose node ID is unknown.
@@ -113,8 +114,9 @@ impl Links {
         *self.transferred_by.lock().unwrap_or_else(PoisonError::into_inner) = transferred_by;
     }
 
-    /// The lane for the next urgent request.
-    pub(super) fn urgent(&self) -> Lane {
+    /// Selects the connection (lane) for the next time-critical request. The counter makes these requests alternate
+    /// between two connections, because a lost packet stalls one.
+    pub(super) fn next_urgent_lane(&self) -> Lane {
         Lane::Urgent(self.urgent_request_count.fetch_add(1, Ordering::Relaxed))
     }
 
@@ -141,7 +143,7 @@ impl Links {
         client: &Client,
         request: &Request,
     ) -> Result<Response, CallError> {
-        self.call(client, self.urgent(), request, self.lease).await
+        self.call(client, self.next_urgent_lane(), request, self.lease).await
     }
 
     fn clients(&self) -> MutexGuard<'_, Clients> {
@@ -246,7 +248,7 @@ impl RaftNetwork<Types> for RaftClient {
             .filter(|old_leader| request.vote.leader_id().term == old_leader.term + 1);
 
         let request = Request::Vote { request, transferred_by };
-        match self.call(self.links.urgent(), &request, &option).await? {
+        match self.call(self.links.next_urgent_lane(), &request, &option).await? {
             Response::Vote(result) => self.wrap_remote_error(result),
             _ => Err(unexpected_response()),
         }

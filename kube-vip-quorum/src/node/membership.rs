@@ -37,7 +37,7 @@ const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A learner has caught up when it lacks at most this many log entries.
 const MAX_LEARNER_LAG: u64 = 10;
 /// openraft's `retain` argument: a removed voter leaves the cluster instead of becoming a learner.
-const RETAIN_AS_LEARNER: bool = false;
+const DO_NOT_RETAIN_AS_LEARNER: bool = false;
 
 /// The node's membership task, which runs until a fatal error. While this host is an active voter, it keeps the
 /// cluster's records up to date. Otherwise it tries to join a cluster, or to bootstrap one.
@@ -87,8 +87,8 @@ impl JoinRound {
     /// Records why the peer behind `client` has refused the request or is unreachable. Even an incompatible peer may
     /// have named its cluster in the handshake, so that is recorded too.
     fn record_problem(&mut self, client: &Client, problem: String) {
-        let peer_hello = client.met();
-        self.cluster = self.cluster.or(peer_hello.and_then(|hello| hello.cluster));
+        let hello_from_last_handshake = client.met();
+        self.cluster = self.cluster.or(hello_from_last_handshake.and_then(|hello| hello.cluster));
         self.problems.push(problem);
     }
 }
@@ -115,21 +115,21 @@ impl Inner {
             .collect()
     }
 
-    /// Whether this host is the leader, or a voter with a recent heartbeat. The membership alone is not enough: a
-    /// host removed while offline never receives that log entry.
+    /// Whether this host is the leader, or a voter with a recent heartbeat. Its own copy of the membership is not
+    /// enough: a host that was removed while offline is never told.
     async fn is_active_voter(&self) -> bool {
         if self.leader_state().is_some() {
             return true;
         }
 
-        // Each acknowledged heartbeat postpones the time at which this host may vote. If that time is long past, the
-        // heartbeats have stopped.
+        // The time of the last heartbeat is not stored. But each one moves `may_vote_at` to about a lease duration
+        // later, so that shows how recent it was.
         let may_vote_at = self.voter.lock().await.until();
         let has_recent_heartbeat = self.clock.now() < may_vote_at.plus(LEADER_TIMEOUT);
         has_recent_heartbeat && self.is_voter() && self.knows_leader()
     }
 
-    /// Whether this host's persisted vote names an elected leader.
+    /// Whether this host follows a leader, which may be itself: its persisted vote names an elected one.
     fn knows_leader(&self) -> bool {
         self.store.follows().is_some()
     }
@@ -145,13 +145,13 @@ impl Inner {
         let may_bootstrap = match self.bootstrap_policy() {
             Bootstrap::Never => false,
             Bootstrap::AllAgree => has_reached_all,
-            // This host is designated to bootstrap, even if some peers stay unreachable.
+            // The configuration tells this host to bootstrap, even if some peers stay unreachable.
             Bootstrap::Told => has_reached_all || has_waited,
         };
 
         if self.store.cluster().is_none() && round.cluster.is_none() && may_bootstrap {
-            // An unreachable cluster would answer for the VIPs, so probe for that first. One probe is enough if all
-            // peers have confirmed that they have no cluster.
+            // A cluster may exist although its Raft ports cannot be reached. It would still answer for the VIPs, so
+            // probe them first. One probe is enough if all peers have confirmed that they have no cluster.
             let is_confirmed_by_peers = has_reached_all && round.reached > 0;
             let probes = if is_confirmed_by_peers { 1 } else { BOOTSTRAP_PROBES };
             self.bootstrap_unless_owned(probes).await;
@@ -409,7 +409,7 @@ impl Inner {
         self.set_grant_voters(joint_voters)?;
 
         let change = ChangeMembers::ReplaceAllVoters(voter_ids);
-        let result = self.raft.change_membership(change, RETAIN_AS_LEARNER).await;
+        let result = self.raft.change_membership(change, DO_NOT_RETAIN_AS_LEARNER).await;
         result.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
 
         self.set_grant_voters(new_voters)
@@ -438,16 +438,18 @@ impl Inner {
         }
 
         let removal = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
-        let removed = self.raft.change_membership(removal, RETAIN_AS_LEARNER).await;
+        let removed = self.raft.change_membership(removal, DO_NOT_RETAIN_AS_LEARNER).await;
         removed.map(drop).map_err(|error| AdminError::Unconfirmed(error.to_string()))
     }
 
     /// Brings stored state in line with this host's configuration: its lease duration, its member record and, on the
     /// leader, the cluster's VIP list. The leader also completes an interrupted membership change.
     async fn reconcile(self: &Arc<Self>) {
+        // A longer lease duration than the stored one was saved at startup. A shorter one has to wait.
         self.persist_shorter_lease();
 
         let applied = self.applied.borrow().clone();
+        // A new leader counts only once it has applied an entry of its own term. Until then its state may be outdated.
         let is_leader = caught_up_leader_state(&mut self.leader_state(), &applied).is_some();
         self.update_own_record(&applied.cluster, is_leader).await;
         if !is_leader {
@@ -497,8 +499,9 @@ impl Inner {
     fn persist_shorter_lease(&self) {
         let lease = self.settings.timing.lease;
         let store = &self.store;
+        let old_lease_plus_clock_drift = lengthened(store.lease());
         let have_old_grants_expired =
-            self.clock.now() >= self.started.plus(lengthened(store.lease()));
+            self.clock.now() >= self.started.plus(old_lease_plus_clock_drift);
         if store.lease() > lease
             && have_old_grants_expired
             && let Err(error) = store.set_lease(lease)
@@ -536,6 +539,7 @@ impl Inner {
         }
     }
 
+    /// Whether the applied cluster state assigns any VIP to this host.
     fn has_assigned_vip(&self) -> bool {
         self.applied.borrow().cluster.of(self.store.node()).next().is_some()
     }
@@ -552,7 +556,10 @@ impl Inner {
         let Some(successor) = self.successor() else { return };
         if let Some(client) = self.links.peer(successor) {
             let request = Request::TransferLeadership { leader: term };
-            let _ = self.links.call(&client, self.links.urgent(), &request, RPC_TIMEOUT).await;
+            let _ = self
+                .links
+                .call(&client, self.links.next_urgent_lane(), &request, RPC_TIMEOUT)
+                .await;
         }
 
         let _ = timeout(HANDOVER_TIMEOUT, self.wait_until_term_ends(term)).await;

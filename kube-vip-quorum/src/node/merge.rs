@@ -27,13 +27,14 @@ impl Inner {
         }
 
         for peer in self.configured_peers() {
-            // `lookout` probes the VIPs. If another host answers for one, it returns a clause that says so.
+            // `lookout` probes the network for the VIPs. If another host answers for one, the result is a text that
+            // says so.
             if self.belongs_to_other_cluster(&peer).await
-                && let Some(owner_found_message) = self.settings.lookout.find_vip_owner().await
+                && let Some(owner_description) = self.settings.lookout.find_vip_owner().await
             {
                 let name = peer.name;
                 let why = format!(
-                    "{owner_found_message}, and {name} belongs to another cluster: leaving this \
+                    "{owner_description}, and {name} belongs to another cluster: leaving this \
                      single-member cluster to join it"
                 );
                 *self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
@@ -45,12 +46,14 @@ impl Inner {
 
     /// Deletes the stored Raft state if this host is leaving its cluster to join another.
     ///
-    /// This must finish before the failure is published, or a prompt restart would open the old state.
+    /// Leaving stops the node with an error in its status. This must finish before that error is published, or a prompt
+    /// restart would open the old state.
     pub(super) async fn discard_state_if_merging(&self) {
         if self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
             return;
         }
         let store = self.store.clone();
+        // `forget` closes the store and removes its directory.
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || store.forget()).await {
             tracing::error!(%error, "failed to discard the Raft state");
         }
@@ -64,7 +67,8 @@ impl Inner {
         let request = Request::PreVote { last: None };
         let _ = self.links.call(&client, Lane::Bulk, &request, RPC_TIMEOUT).await;
 
-        let peer_cluster = client.met().and_then(|hello| hello.cluster);
+        let hello_from_handshake = client.met();
+        let peer_cluster = hello_from_handshake.and_then(|hello| hello.cluster);
         peer_cluster.is_some() && peer_cluster != self.store.cluster()
     }
 }

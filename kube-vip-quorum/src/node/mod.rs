@@ -95,13 +95,13 @@ pub struct Node {
 pub struct AdminClient(Arc<Inner>);
 
 impl AdminClient {
-    /// Runs a command on the leader.
+    /// Gives an administrator's command to the leader, and waits for the result.
     ///
     /// # Errors
     ///
     /// There is no leader, it refused, or it did not confirm.
-    pub async fn give(&self, order: AdminCommand) -> Result<(), AdminError> {
-        self.0.submit(order).await
+    pub async fn give(&self, command: AdminCommand) -> Result<(), AdminError> {
+        self.0.submit(command).await
     }
 }
 
@@ -134,7 +134,7 @@ struct Inner {
     /// Serializes membership changes.
     membership_change: tokio::sync::Mutex<()>,
     /// Serializes the commands that change a member's record.
-    host_records: tokio::sync::Mutex<()>,
+    host_records_lock: tokio::sync::Mutex<()>,
     /// When this host last campaigned because of a leadership transfer.
     transferred_at: Mutex<Option<Boot>>,
     wake: Notify,
@@ -169,16 +169,16 @@ impl Node {
         settings.check()?;
         let store = Store::open(&settings.directory, &settings.name)?;
 
-        // After a restart, a host must not vote until the VIP grants that it has supported have expired. So the longest
-        // lease duration in use is kept on disk.
+        // Before a restart, this host may have acknowledged a heartbeat that lets the leader grant VIPs for one lease
+        // duration. It must not vote until that has passed. So the longest lease duration in use is kept on disk.
         let timing = settings.timing;
-        let previous_lease = store.lease();
-        if timing.lease > previous_lease {
+        let previous_lease_duration = store.lease();
+        if timing.lease > previous_lease_duration {
             store.set_lease(timing.lease)?;
         }
 
         let started = clock.now();
-        let voter = Voter::new(&timing, previous_lease, started);
+        let voter = Voter::new(&timing, previous_lease_duration, started);
         let links = Arc::new(Links::new(&settings, store.clone()));
         let raft = start_raft(&store, Network(Arc::clone(&links))).await?;
 
@@ -186,6 +186,7 @@ impl Node {
             voter: tokio::sync::Mutex::new(voter),
             election: Mutex::new(Election::new(&timing)),
             leader_state: Mutex::default(),
+            // Tracks the VIPs that this host holds.
             holder: Mutex::new(Holder::new(store.node())),
             vips: Mutex::new(settings.vips.clone()),
             reporter: Mutex::new(HealthReporter::new(random())),
@@ -197,7 +198,8 @@ impl Node {
             applied: store.machine().applied(),
             status: watch::Sender::new(NodeStatus::default()),
             membership_change: tokio::sync::Mutex::default(),
-            host_records: tokio::sync::Mutex::default(),
+            host_records_lock: tokio::sync::Mutex::default(),
+            // When a leader last handed its leadership to this host.
             transferred_at: Mutex::default(),
             wake: Notify::new(),
             renew_now: Notify::new(),
@@ -256,9 +258,9 @@ impl Node {
         self.inner.renew_now.notify_one();
     }
 
-    /// Marks this host as degraded, so that other hosts are preferred for VIPs.
-    pub fn set_reserve(&self, reserve: bool) {
-        self.inner.holder().set_reserve(reserve);
+    /// Sets whether this host is only a reserve, which gets a VIP only if no other host can take it.
+    pub fn set_reserve(&self, is_reserve: bool) {
+        self.inner.holder().set_reserve(is_reserve);
     }
 
     /// Updates this host's configured VIPs. The leader's list applies to the whole cluster.
@@ -287,7 +289,9 @@ impl Node {
         self.inner.submit(order).await
     }
 
-    /// Returns a handle for admin commands that does not keep the node running.
+    /// Returns a client that submits admin commands (orders) through this node.
+    ///
+    /// The client shares only the node's state. The node's tasks still stop when the node does.
     pub fn orders(&self) -> AdminClient {
         AdminClient(Arc::clone(&self.inner))
     }

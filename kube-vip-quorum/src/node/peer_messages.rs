@@ -34,10 +34,11 @@ impl Directory for Hosts {
 }
 
 impl Node {
-    /// Returns a handle for sending application messages to other members.
+    /// Returns a [`Messenger`], the handle with which to post application messages to other members.
     pub fn post(&self) -> Messenger {
         Messenger::new(Hosts {
             links: Arc::clone(&self.inner.links),
+            // The replicated cluster state, which lists the members.
             applied: self.applied(),
             node: self.inner.store.node(),
         })
@@ -51,7 +52,8 @@ impl Node {
 }
 
 impl Inner {
-    /// Passes a message to the receiver if its sender is a cluster member.
+    /// Passes an application message to the handler that was set with [`Node::set_receiver`]. Returns `None` if there
+    /// is none, or if no member has both the node ID and the name that `peer` gave in the handshake.
     pub(super) fn pass_to_receiver(&self, peer: &Hello, body: Vec<u8>) -> Option<ResponseFuture> {
         let applied = self.applied.borrow();
         let host = applied.cluster.hosts.get(&peer.node)?;

@@ -66,14 +66,16 @@ pub struct BootstrapProbe(Option<Arc<dyn Fn() -> ProbeFuture + Send + Sync>>);
 pub type ProbeFuture = Pin<Box<dyn Future<Output = Option<String>> + Send>>;
 
 impl BootstrapProbe {
-    pub fn new(look: impl Fn() -> ProbeFuture + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(look)))
+    /// Wraps `probe`, a function that checks whether another host answers for a VIP. The default has no such function,
+    /// and finds no owner.
+    pub fn new(probe: impl Fn() -> ProbeFuture + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(probe)))
     }
 
-    /// Runs the probe. If another host answers for a VIP, returns a clause for messages that says so.
+    /// Checks whether another host answers for a VIP. If so, returns a description of that owner, for use in a message.
     pub(super) async fn find_vip_owner(&self) -> Option<String> {
         match &self.0 {
-            Some(look) => look().await,
+            Some(probe) => probe().await,
             None => None,
         }
     }

@@ -84,6 +84,7 @@ impl Inner {
         let metrics = self.raft.server_metrics().borrow().clone();
         let applied = self.applied.borrow().clone();
         let membership = metrics.membership_config.membership();
+        // The leader according to this host's persisted vote.
         let current_leader = self.store.follows();
 
         let is_leader = self.leader_state().is_some();
@@ -93,7 +94,8 @@ impl Inner {
 
         let hosts = self.member_statuses(&applied.cluster, membership, current_leader, role);
         let mismatched_hosts = self.mismatched_hosts(&applied.cluster, &hosts, role);
-        let owned_vips = self.holder().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
+        let owned_vips_with_epochs =
+            self.holder().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
         let mismatched_vips = self.mismatched_vips(&applied.cluster);
 
         self.status.send_if_modified(|status| {
@@ -102,14 +104,15 @@ impl Inner {
             let leader_name = current_leader
                 .and_then(|term| member_name(&applied.cluster, membership, term.leader));
             let cluster_id = self.store.cluster();
+            let hash_seed = self.settings.protection.keyring().map(Keyring::seed);
             let next = NodeStatus {
                 role,
                 agreeing: is_backend_health_current,
-                seed: self.settings.protection.keyring().map(Keyring::seed),
+                seed: hash_seed,
                 cluster: cluster_id,
                 term: current_leader.map_or(0, |leader| leader.term),
                 leader: leader_name,
-                holding: owned_vips,
+                holding: owned_vips_with_epochs,
                 hosts,
                 changing: is_membership_changing,
                 differing: mismatched_vips,

@@ -28,8 +28,8 @@ struct HostReports {
 }
 
 impl HostReports {
-    /// Records the report's session ID and the highest sequence number that it announces. Returns true if either is
-    /// new.
+    /// Records the report's session ID (`life`) and the highest sequence number that it announces (`newest`). Returns
+    /// true if either is new.
     fn update_session(&mut self, report: &HealthReport) -> bool {
         // A new session ID means that the host has restarted, or resends all its results.
         let session_id = report.life;
@@ -164,7 +164,7 @@ impl HealthAggregator {
         changes
     }
 
-    /// Records that the last proposal was committed or has failed.
+    /// Marks the last proposal as settled, meaning committed or failed, so that the next one can be made.
     pub fn settled(&mut self) {
         self.is_proposal_pending = false;
     }

@@ -39,9 +39,11 @@ pub struct HealthReport {
 }
 
 impl HealthReport {
-    /// Whether the host has never had a result to report.
+    /// Whether this report and all earlier ones are empty, because the host has never had a health check result.
     pub fn is_empty(&self) -> bool {
-        self.newest == 0
+        // Changes are numbered from 1.
+        let newest_sequence_number = self.newest;
+        newest_sequence_number == 0
     }
 }
 

@@ -19,7 +19,7 @@ pub struct HealthReporter {
     /// ID of the reporting session with `leader`.
     session_id: u64,
     leader: LeaderTerm,
-    acknowledged: u64,
+    last_acknowledged_number: u64,
 }
 
 /// A change of one backend's check result.
@@ -42,12 +42,12 @@ impl HealthReporter {
             latest_changes: BTreeMap::new(),
             session_id,
             leader: LeaderTerm::default(),
-            acknowledged: 0,
+            last_acknowledged_number: 0,
         }
     }
 
-    /// Replaces this host's health check results, and records each difference as a numbered change for the next report
-    /// to the leader. Returns true if anything has changed.
+    /// Replaces the health check results that this host sees with `results`. Records each difference as a numbered
+    /// change for the next report to the leader. Returns true if anything has changed.
     pub fn see(&mut self, results: &BTreeMap<String, CheckResult>) -> bool {
         let previous_number = self.last_number;
 
@@ -70,8 +70,8 @@ impl HealthReporter {
         self.last_number != previous_number
     }
 
-    /// Builds the next health report for `leader`: the oldest `MAX_CHANGES` changes of check results that it has not
-    /// acknowledged. A new leader has acknowledged none, so a new session starts for it.
+    /// Builds the next health report for `leader`, with the news: the oldest `MAX_CHANGES` changes of check results
+    /// that it has not acknowledged. A new leader has acknowledged none, so a new session starts for it.
     pub fn news(&mut self, leader: LeaderTerm) -> HealthReport {
         if leader != self.leader {
             self.start_session(leader);
@@ -81,7 +81,7 @@ impl HealthReporter {
 
         // The report covers every sequence number before the first change that does not fit. Some of these numbers
         // have no change, because obsolete ones are not kept.
-        let last_covered = match unacknowledged.keys().nth(MAX_CHANGES) {
+        let last_covered_number = match unacknowledged.keys().nth(MAX_CHANGES) {
             Some(first_omitted) => first_omitted - 1,
             None => self.last_number,
         };
@@ -92,8 +92,8 @@ impl HealthReporter {
         }
         HealthReport {
             life: self.session_id,
-            after: self.acknowledged,
-            until: last_covered,
+            after: self.last_acknowledged_number,
+            until: last_covered_number,
             newest: self.last_number,
             changes,
         }
@@ -102,19 +102,20 @@ impl HealthReporter {
     /// The backend and result of each change that the leader has not acknowledged, by sequence number.
     fn unacknowledged_changes(&self) -> BTreeMap<u64, (&String, Option<CheckResult>)> {
         let mut changes = BTreeMap::new();
-        if self.acknowledged >= self.last_number {
+        if self.last_acknowledged_number >= self.last_number {
             return changes;
         }
 
         for (backend, change) in &self.latest_changes {
-            if change.number > self.acknowledged {
+            if change.number > self.last_acknowledged_number {
                 changes.insert(change.number, (backend, change.result));
             }
         }
         changes
     }
 
-    /// Handles the leader's response to `report`, which acknowledges the changes up to sequence number `acknowledged`.
+    /// Records what the leader has heard: in its response to `report`, it acknowledges the changes up to the sequence
+    /// number `acknowledged`.
     pub fn heard(&mut self, report: &HealthReport, acknowledged: u64) {
         let report_session_id = report.life;
         let is_current_session = report_session_id == self.session_id;
@@ -122,8 +123,8 @@ impl HealthReporter {
             return;
         }
 
-        // A delayed report from before this host's restart resets the leader's state, so it acknowledges less than
-        // before. That state may list backends which this process would never report as removed. So start over.
+        // If the leader acknowledges less than before, a delayed report from before this host's restart has replaced
+        // its state. That state may list backends which this process does not know, so start over.
         let previously_acknowledged = report.after;
         if acknowledged < previously_acknowledged {
             self.start_session(self.leader);
@@ -131,20 +132,22 @@ impl HealthReporter {
         }
 
         // Responses may be reordered.
-        self.acknowledged = self.acknowledged.max(acknowledged);
+        self.last_acknowledged_number = self.last_acknowledged_number.max(acknowledged);
 
         // The removal of a check can be forgotten once the leader has acknowledged it.
         self.latest_changes.retain(|_, change| {
             let is_removal = change.result.is_none();
-            !is_removal || change.number > self.acknowledged
+            !is_removal || change.number > self.last_acknowledged_number
         });
     }
 
     /// Starts a new session, so that the leader discards its state for this host and receives all results.
     fn start_session(&mut self, leader: LeaderTerm) {
+        // The step is large, to avoid the IDs of other processes on this host.
         self.session_id = self.session_id.wrapping_add(SESSION_ID_STEP);
         self.leader = leader;
-        self.acknowledged = 0;
+        self.last_acknowledged_number = 0;
+        // The leader starts from nothing, so it need not hear of removed checks.
         self.latest_changes.retain(|_, change| change.result.is_some());
     }
 }

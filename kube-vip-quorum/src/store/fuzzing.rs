@@ -8,15 +8,16 @@ use crate::cluster::{Cluster, NodeId};
 
 const NODE: NodeId = 1;
 
-/// Fuzz target for the Raft log file. It first decodes the raw input. A fuzzer cannot guess checksums, so it then
-/// encodes each line as a record, and checks that decoding, replaying and compacting lose nothing.
+/// Fuzz target for the state on disk: the Raft log file. It first decodes the raw input. A fuzzer cannot guess
+/// checksums, so it then encodes each line as a record, and checks that decoding, replaying and compacting lose
+/// nothing.
 pub fn state(bytes: &[u8]) {
     if let Ok((_, valid_length)) = record::decode(bytes) {
         let valid_prefix = &bytes[..valid_length];
         assert_eq!(record::decode(valid_prefix).map(|(_, length)| length), Ok(valid_length));
     }
 
-    // A record's payload must not end with a zero byte.
+    // A record's payload must not end with a zero byte, because that marks a write that a crash has interrupted.
     let lines = bytes.split(|byte| *byte == b'\n');
     let lines: Vec<&[u8]> =
         lines.filter(|line| line.last().is_some_and(|byte| *byte != 0)).collect();

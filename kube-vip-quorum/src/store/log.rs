@@ -41,14 +41,15 @@ enum Record {
 
 /// Contents of a new, empty log file.
 pub(super) fn empty_file(node: NodeId) -> Vec<u8> {
-    record::encode(0, &encode(&Record::Begin { format: FORMAT, node }))
+    let header = to_json(&Record::Begin { format: FORMAT, node });
+    record::encode(/* number */ 0, &header)
 }
 
-fn encode(record: &Record) -> Vec<u8> {
+fn to_json(record: &Record) -> Vec<u8> {
     serde_json::to_vec(record).expect("log records serialize to JSON")
 }
 
-fn decode(bytes: &[u8]) -> Result<Record, String> {
+fn from_json(bytes: &[u8]) -> Result<Record, String> {
     serde_json::from_slice(bytes).map_err(|error| error.to_string())
 }
 
@@ -83,11 +84,11 @@ impl State {
         let Some((header, records)) = records.split_first() else {
             return Err("the file is empty".to_owned());
         };
-        check_header(&decode(header)?, node)?;
+        check_header(&from_json(header)?, node)?;
 
         let mut state = Self::default();
         for record in records {
-            match decode(record)? {
+            match from_json(record)? {
                 Record::Begin { .. } => return Err("duplicate header record".to_owned()),
                 Record::Vote(vote) => state.vote = Some(vote),
                 Record::Entry(entry) => {
@@ -110,15 +111,15 @@ impl State {
 
     /// Serializes the state as the records of a compacted log file.
     pub(super) fn payloads(&self, node: NodeId) -> Vec<Vec<u8>> {
-        let mut payloads = vec![encode(&Record::Begin { format: FORMAT, node })];
+        let mut payloads = vec![to_json(&Record::Begin { format: FORMAT, node })];
         if let Some(vote) = self.vote {
-            payloads.push(encode(&Record::Vote(vote)));
+            payloads.push(to_json(&Record::Vote(vote)));
         }
         if let Some(upto) = self.purged {
-            payloads.push(encode(&Record::Purge(upto)));
+            payloads.push(to_json(&Record::Purge(upto)));
         }
         for entry in self.entries.values() {
-            payloads.push(encode(&Record::Entry(entry.clone())));
+            payloads.push(to_json(&Record::Entry(entry.clone())));
         }
         payloads
     }
@@ -173,7 +174,7 @@ impl LogStore {
 
     async fn append_record(&self, record: &Record) -> io::Result<()> {
         let (callback, written) = completion();
-        self.writer.append(vec![encode(record)], callback);
+        self.writer.append(vec![to_json(record)], callback);
         written.await
     }
 }
@@ -240,7 +241,7 @@ impl RaftLogStorage<Types> for LogStore {
         {
             let mut state = self.state();
             for entry in entries {
-                payloads.push(encode(&Record::Entry(entry.clone())));
+                payloads.push(to_json(&Record::Entry(entry.clone())));
                 state.entries.insert(entry.log_id.index, entry);
             }
         }
@@ -261,6 +262,7 @@ impl RaftLogStorage<Types> for LogStore {
         let payloads = {
             let mut state = self.state();
             state.purge(upto);
+            // Serialize what remains as the records of a new file, whose header names this node.
             state.payloads(self.node)
         };
 

@@ -118,13 +118,16 @@ impl Store {
         self.change_identity(|identity| identity.cluster = Some(cluster))
     }
 
-    /// Lease duration under which this host has acknowledged heartbeats.
+    /// The lease duration with which this host has been running, as stored in its identity file; zero if none is
+    /// stored.
     pub fn lease(&self) -> Duration {
         Duration::from_nanos(self.identity().lease)
     }
 
-    /// Persists the lease duration. Persist an increase before the first acknowledgement, and a decrease only after
-    /// earlier grants have expired.
+    /// Persists the lease duration, from which a restarted host derives how long to withhold its vote.
+    ///
+    /// The caller must store a longer one before it acknowledges a leader's heartbeat, and a shorter one only after the
+    /// earlier VIP grants have expired.
     pub fn set_lease(&self, lease: Duration) -> Result<(), StoreError> {
         let lease = u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX);
         self.change_identity(|identity| identity.lease = lease)
@@ -141,7 +144,8 @@ impl Store {
         Ok(())
     }
 
-    /// The elected leader in the persisted vote, if any.
+    /// Returns the leader that this host follows, with its term: the elected leader in the persisted vote. That may be
+    /// this host itself.
     pub fn follows(&self) -> Option<LeaderTerm> {
         self.log.vote().and_then(|vote| elected(&vote))
     }
@@ -173,6 +177,7 @@ impl Store {
 }
 
 impl Snapshots {
+    /// Returns the serialized form of the latest snapshot, if there is one.
     pub(crate) fn last(&self) -> Option<Vec<u8>> {
         self.current().bytes.clone()
     }

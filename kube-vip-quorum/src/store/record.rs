@@ -66,19 +66,21 @@ pub(super) fn encode(number: u32, payload: &[u8]) -> Vec<u8> {
 
 /// Splits a file into the payloads of its records, and also returns how many bytes those take up.
 ///
-/// A last record that a crash has left truncated or filled with zeros is ignored. Payloads never end with a zero byte,
-/// so a complete record cannot be mistaken for such a one.
+/// A last record that a crash has left truncated or filled with zeros is ignored. A valid payload never ends with a
+/// zero byte, so it does not look like that.
 pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Corruption> {
     let mut payloads = Vec::new();
     let mut at = 0;
     while at < file.len() {
-        let record =
-            decode_one(&file[at..], payloads.len()).map_err(|what| Corruption { at, what })?;
+        let expected_number = payloads.len();
+        let record = decode_one(&file[at..], expected_number)
+            .map_err(|problem| Corruption { at, what: problem })?;
         let Some(payload) = record else { break };
         payloads.push(payload);
         at += HEADER_LENGTH + payload.len();
     }
-    Ok((payloads, at.min(file.len())))
+    let valid_length = at.min(file.len());
+    Ok((payloads, valid_length))
 }
 
 /// Verifies the record at the start of `bytes`, which reach to the end of the file, and returns its payload. Returns

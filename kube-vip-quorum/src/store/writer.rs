@@ -158,7 +158,7 @@ impl Worker {
     fn replace(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         self.check_not_failed()?;
 
-        let bytes = encode_all(0, payloads);
+        let bytes = encode_all(/* first_number */ 0, payloads);
         let replaced = self.files.replace(LOG, &bytes);
         self.file = replaced.map_err(|error| self.record_failure(&error))?;
         self.record_count = payloads.len() as u32;

@@ -43,15 +43,18 @@ pub enum Lane {
 impl Lane {
     const COUNT: usize = 4;
 
-    /// Which of a client's four connections this kind of traffic uses. Urgent requests alternate between two.
+    /// Which of a client's four connections this kind of traffic uses: 0 for bulk requests, 1 and 2 in turn for urgent
+    /// ones, and 3 for application messages (`Aside`).
     fn index(self) -> usize {
         match self {
             Self::Bulk => 0,
-            Self::Urgent(number) => 1 + usize::from(number % 2 == 1),
+            Self::Urgent(request_count) => 1 + usize::from(request_count % 2 == 1),
             Self::Aside => 3,
         }
     }
 
+    /// The frame type for this connection's messages. `Aside` carries application messages, and the others quorum
+    /// requests.
     fn kind(self) -> Kind {
         if self == Self::Aside { Kind::AppMessage } else { Kind::Request }
     }
@@ -170,7 +173,8 @@ impl Client {
         timeout(within, call).await.unwrap_or(Err(CallError::Timeout(within)))
     }
 
-    /// The peer's `Hello` from the last successful handshake.
+    /// Returns the `Hello` with which the peer identified itself when this client last met it in a successful
+    /// handshake.
     pub fn met(&self) -> Option<Hello> {
         lock(&self.target.peer_hello).clone()
     }
@@ -382,8 +386,9 @@ fn next_deadline(
     let now = Instant::now();
     let deadline = match waiting_since {
         Some(since) => since + lane.response_timeout(),
+        // The connection for application messages closes when it is idle.
         None if lane == Lane::Aside => last_message_at + IDLE_TIMEOUT,
-        // Only the connection for application messages (`Aside`) closes when it is idle.
+        // The others never do, so this is only the time of the next check.
         None => now + IDLE_TIMEOUT,
     };
     (now < deadline).then_some(deadline)

@@ -121,7 +121,7 @@ pub(super) async fn initiate(
     let response = match read_block(&mut stream, MAX_HELLO).await {
         // A peer that rejects the secret or key closes the connection without a response.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return Err(handshake.refusal().into());
+            return Err(handshake.authentication_error().into());
         }
         result => result?,
     };

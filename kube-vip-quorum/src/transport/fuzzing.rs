@@ -7,19 +7,20 @@ use super::{Hello, Protection, VERSIONS};
 /// Fuzz target for a peer's unencrypted byte stream: length-prefixed blocks, of which the first is a `Hello`. Asserts
 /// that the compatibility check is symmetric, and that each message survives encoding it again.
 pub fn stream(mut bytes: &[u8]) {
+    let lease_nanoseconds = 180_000_000;
     let own = Hello {
         versions: VERSIONS,
         cluster: None,
         node: 1,
         name: "n1".to_owned(),
-        lease: 180_000_000,
+        lease: lease_nanoseconds,
     };
     let handshake = Handshake::new(&Protection::Insecure, Side::Responder, own.clone());
     let mut handshake = handshake.expect("insecure mode needs no keys");
 
     let Some(first_block) = take_block(&mut bytes) else { return };
     let Ok(peer) = handshake.read(first_block) else { return };
-    // `meet` is the compatibility check.
+    // Both sides must reach the same verdict on compatibility.
     assert_eq!(own.meet(&peer).ok(), peer.meet(&own).ok(), "{peer:?}");
     let Ok(mut session) = handshake.finish(peer) else { return };
 

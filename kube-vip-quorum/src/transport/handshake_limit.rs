@@ -23,9 +23,12 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
+            // Unfinished handshakes per source address, and from all unknown addresses together.
             half_open_each: 8,
             half_open_strangers: 64,
+            // The time limit for a handshake.
             handshake: Duration::from_secs(1),
+            // Concurrent requests per connection.
             requests: 64,
         }
     }
@@ -70,15 +73,16 @@ impl HandshakeLimiter {
 
     /// Issues a permit for an unfinished handshake from `address`. `known` means that the address belongs to a peer.
     ///
-    /// A new connection is never refused. If its address, or all unknown addresses together, have reached their limit,
-    /// the oldest of their handshakes is aborted instead.
+    /// Handshakes are limited per address, and for all unknown addresses together. At a limit, the oldest handshake of
+    /// that group is aborted, so the new one always gets a permit.
     pub(super) fn enter(self: &Arc<Self>, address: IpAddr, known: bool) -> Permit {
         let mut waiting = self.waiting();
         let Waiting { permits, last_number } = &mut *waiting;
         let limit_per_address = self.limits.half_open_each;
         evict_oldest_if_full(permits, limit_per_address, |entry| entry.address == address);
         if !known {
-            evict_oldest_if_full(permits, self.limits.half_open_strangers, |entry| !entry.known);
+            let limit_for_unknown_addresses = self.limits.half_open_strangers;
+            evict_oldest_if_full(permits, limit_for_unknown_addresses, |entry| !entry.known);
         }
 
         *last_number += 1;

@@ -93,13 +93,15 @@ pub enum HelloError {
 }
 
 impl Hello {
-    /// Checks that `other` is compatible, and returns the protocol version to use.
+    /// Checks that the two hosts that meet in a handshake are compatible, and returns the protocol version to use.
     pub fn meet(&self, other: &Self) -> Result<u16, HelloError> {
         let name = || other.name.clone();
-        if self.node == other.node && self.name != other.name {
+        let has_duplicate_node_id = self.node == other.node && self.name != other.name;
+        if has_duplicate_node_id {
             return Err(HelloError::Node { name: name(), node: self.node });
         }
-        if self.node != other.node && self.name == other.name {
+        let has_duplicate_name = self.node != other.node && self.name == other.name;
+        if has_duplicate_name {
             return Err(HelloError::Name { name: name() });
         }
         if let (Some(ours), Some(theirs)) = (self.cluster, other.cluster)
@@ -115,6 +117,7 @@ impl Hello {
                 ours: self.versions,
             });
         };
+        // These are the lease durations, in nanoseconds.
         if self.lease != other.lease {
             let ours = Duration::from_nanos(self.lease);
             let theirs = Duration::from_nanos(other.lease);

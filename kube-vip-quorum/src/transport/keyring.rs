@@ -15,13 +15,14 @@ pub struct Keyring {
 }
 
 /// Domain separator for deriving the hash seed from a secret.
-const SEED: &str = "kube-vip: the seed of tables";
+const SEED_LABEL: &str = "kube-vip: the seed of tables";
 
 impl<T: Into<Secrets>> From<T> for Keyring {
     /// Creates a keyring whose hash seed is derived from the oldest secret.
     fn from(secrets: T) -> Self {
         let secrets = secrets.into();
-        let seed = Arc::new(AtomicU64::new(secrets.oldest().number(SEED)));
+        let hash_of_secret = secrets.oldest().number(SEED_LABEL);
+        let seed = Arc::new(AtomicU64::new(hash_of_secret));
         Self { secrets: Arc::new(watch::Sender::new(secrets)), seed }
     }
 }

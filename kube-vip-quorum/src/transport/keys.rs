@@ -32,17 +32,18 @@ pub struct PublicKeyError(String);
 #[derive(Clone)]
 pub struct Keys {
     own: Arc<Keypair>,
-    listed: Arc<Mutex<TrustedKeys>>,
+    trusted_peers: Arc<Mutex<TrustedKeys>>,
 }
 
 /// Names and public keys of trusted peers, by node ID.
 pub type TrustedKeys = BTreeMap<NodeId, (String, PublicKey)>;
 
 impl PublicKey {
-    /// Derives a node ID from this key and a host name, so that a host that publishes another's key gets a different
-    /// ID.
+    /// Derives a host's number, its node ID, from this key and its name. A host that publishes another's key thus gets
+    /// a different ID.
     pub fn number(&self, name: &str) -> NodeId {
         let digest = Blake2s256::new().chain_update(self.0).chain_update(name).finalize();
+        // Read the first eight bytes as a big-endian integer.
         digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
     }
 
@@ -90,7 +91,7 @@ impl Keys {
     /// Generates a key pair, with no trusted peers.
     pub fn random() -> Result<Self, snow::Error> {
         let own = super::session::key_pair()?;
-        Ok(Self { own: Arc::new(own), listed: Arc::default() })
+        Ok(Self { own: Arc::new(own), trusted_peers: Arc::default() })
     }
 
     /// Derives a key pair from a secret, which may have other uses. No peer is trusted yet.
@@ -102,7 +103,7 @@ impl Keys {
         curve.set(&private);
 
         let own = Keypair { private: curve.privkey().to_vec(), public: curve.pubkey().to_vec() };
-        Ok(Self { own: Arc::new(own), listed: Arc::default() })
+        Ok(Self { own: Arc::new(own), trusted_peers: Arc::default() })
     }
 
     pub fn public(&self) -> PublicKey {
@@ -111,20 +112,20 @@ impl Keys {
         PublicKey(key)
     }
 
-    /// Replaces the trusted peers.
+    /// Sets the list of trusted peers, replacing the previous one.
     pub fn list(&self, hosts: TrustedKeys) {
-        *self.listed() = hosts;
+        *self.trusted_peers() = hosts;
     }
 
     /// The public key of a trusted peer.
     pub(super) fn of(&self, node: NodeId) -> Option<PublicKey> {
-        self.listed().get(&node).map(|(_, key)| *key)
+        self.trusted_peers().get(&node).map(|(_, key)| *key)
     }
 
     /// Whether `key` is the trusted key for the node ID and name in `hello`.
     pub(super) fn is_trusted(&self, key: &[u8], hello: &Hello) -> bool {
-        let listed = self.listed();
-        listed
+        let trusted_peers = self.trusted_peers();
+        trusted_peers
             .get(&hello.node)
             .is_some_and(|(name, known)| known.bytes() == key && *name == hello.name)
     }
@@ -133,8 +134,8 @@ impl Keys {
         &self.own.private
     }
 
-    fn listed(&self) -> MutexGuard<'_, TrustedKeys> {
-        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn trusted_peers(&self) -> MutexGuard<'_, TrustedKeys> {
+        self.trusted_peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -53,7 +53,8 @@ impl Protection {
         self.keyring().map_or(1, |keyring| keyring.secrets().iter().count())
     }
 
-    /// The revocable credential of a connection that `secret` authenticated.
+    /// Returns a handle that tells a connection when the `secret` that authenticated it is removed from the keyring.
+    /// Without a shared secret, returns the default handle, which never reports that.
     fn credential(&self, secret: Option<Secret>) -> keyring::Credential {
         match (self.keyring(), secret) {
             (Some(keyring), Some(secret)) => keyring.credential(secret),

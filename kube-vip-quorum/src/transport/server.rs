@@ -195,7 +195,7 @@ async fn dispatch_requests(
         while tasks.try_join_next().is_some() {}
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
 
-        // `aside` handles application messages, and `handle` the quorum's own requests.
+        // Application messages travel `aside` from the quorum's own requests, and have their own handler.
         let response = if kind == Kind::AppMessage {
             Arc::clone(handler).aside(Arc::clone(peer), body)
         } else {

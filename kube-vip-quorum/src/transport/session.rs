@@ -54,7 +54,7 @@ pub(super) struct Handshake {
     candidates: Vec<Candidate>,
     /// Set if peers authenticate by public key.
     keys: Option<Keys>,
-    own: Hello,
+    own_hello: Hello,
 }
 
 #[derive(Debug)]
@@ -142,27 +142,28 @@ impl Handshake {
     pub(super) fn new(
         protection: &Protection,
         side: Side,
-        own: Hello,
+        own_hello: Hello,
     ) -> Result<Self, HandshakeError> {
         let (candidates, keys) = match protection {
             Protection::Insecure => (Vec::new(), None),
             Protection::Secret(keyring) => (Candidate::for_secrets(&keyring.secrets(), side), None),
             Protection::Keys(keys) => (vec![Candidate::for_keys(keys, side)?], Some(keys.clone())),
         };
-        Ok(Self { candidates, keys, own })
+        Ok(Self { candidates, keys, own_hello })
     }
 
-    /// The error to report when decryption fails or the peer closes the connection.
-    pub(super) fn refusal(&self) -> HandshakeError {
+    /// The error to report when decryption fails or the peer closes the connection: an untrusted public key if peers
+    /// authenticate by key, and otherwise a wrong shared secret.
+    pub(super) fn authentication_error(&self) -> HandshakeError {
         if self.keys.is_some() { HandshakeError::Key } else { HandshakeError::Secret }
     }
 
     /// Builds this side's handshake message, which carries its `Hello`: encrypted, or plain in insecure mode.
     pub(super) fn write(&mut self) -> Result<Vec<u8>, HandshakeError> {
-        let hello = self.own.encode();
-        let error_on_failure = self.refusal();
-        // There is at most one Noise state by now: an initiator starts with one, and a responder has kept the one that
-        // decrypted the peer's message. Insecure mode has none.
+        let hello = self.own_hello.encode();
+        let error_on_failure = self.authentication_error();
+        // `candidates` has the Noise states, and at most one by now: an initiator starts with one, and a responder has
+        // kept the one that decrypted the peer's message. Insecure mode has none.
         let Some(Candidate { state, .. }) = self.candidates.first_mut() else { return Ok(hello) };
 
         let mut message = vec![0; hello.len() + HANDSHAKE_OVERHEAD];
@@ -188,7 +189,7 @@ impl Handshake {
             let selected = &self.candidates[0];
             let peer_key = selected.state.get_remote_static();
             if !peer_key.is_some_and(|key| keys.is_trusted(key, &hello)) {
-                return Err(self.refusal());
+                return Err(self.authentication_error());
             }
         }
         Ok(hello)
@@ -206,27 +207,27 @@ impl Handshake {
                 return Ok(plaintext);
             }
         }
-        Err(self.refusal())
+        Err(self.authentication_error())
     }
 
     /// Completes the handshake and checks that the peer is compatible.
     pub(super) fn finish(mut self, peer: Hello) -> Result<Session, HandshakeError> {
-        // Compare the two `Hello`s. This fails if the hosts conflict in identity, cluster, protocol version or lease
+        // Check compatibility. This fails if the hosts conflict in identity, cluster, protocol version or lease
         // duration.
-        self.own.meet(&peer)?;
+        self.own_hello.meet(&peer)?;
 
         // Of the Noise states for the possible secrets, only the one that decrypted the peer's message is left. In
         // insecure mode there is none, and no encryption.
         let Some(Candidate { state, secret }) = self.candidates.pop() else {
             return Ok(Session { noise: None, peer, secret: None });
         };
-        let noise = state.into_transport_mode().map_err(|_| self.refusal())?;
+        let noise = state.into_transport_mode().map_err(|_| self.authentication_error())?;
         Ok(Session { noise: Some(Box::new(noise)), peer, secret })
     }
 }
 
 impl Session {
-    /// Encrypts a chunk.
+    /// Encrypts a chunk. In insecure mode there is no Noise state, and the chunk is returned unchanged.
     pub(super) fn seal(&mut self, chunk: &[u8]) -> Result<Vec<u8>, HandshakeError> {
         let Some(noise) = &mut self.noise else { return Ok(chunk.to_vec()) };
         let mut sealed = vec![0; MAX_CHUNK.min(chunk.len() + TAG_LENGTH)];

@@ -29,7 +29,9 @@ pub fn check_pools(texts: &BTreeMap<String, String>) -> Result<(), String> {
         pools.push((name.as_str(), pool));
     }
 
-    if let Some((index, error)) = conflict(&BTreeMap::new(), &pools) {
+    // No two pools may have colliding names or addresses.
+    let no_existing_pools = BTreeMap::new();
+    if let Some((index, error)) = conflict(&no_existing_pools, &pools) {
         let (name, _) = &pools[index];
         return Err(format!("{name}: {error}"));
     }

@@ -202,6 +202,9 @@ fn selector(value: &Value) -> Result<Selector, String> {
 
 /// Parses the methods in a pool's `announce` field. The word `none` gives an empty list, so that the pool is not
 /// announced.
+///
+/// Every element is `Some`. In an [`Advertisement`], `None` stands for the agent's own mode, which this field cannot
+/// name.
 fn announce(words: &[String]) -> Result<Vec<Option<Method>>, String> {
     if matches!(words, [word] if word.eq_ignore_ascii_case("none")) {
         return Ok(Vec::new());

@@ -81,8 +81,7 @@ impl Pool {
 
         let mut pools: Vec<Self> = Vec::new();
         for entry in entries {
-            // The range includes a CIDR's network and broadcast addresses (its ends). Independently of that, reserved
-            // addresses, such as those ending in .0 or .255, are not allocated unless `include_ends` allows them.
+            // Keep a CIDR's whole range. Its reserved addresses, such as .0 and .255, are skipped when allocating.
             let (first, last) = parse_range(entry.trim(), /* skips_ends */ false)?;
             let pool = Self { ranges: vec![(first, last)], allocates_reserved: false };
             if first.is_unspecified() {
@@ -96,11 +95,11 @@ impl Pool {
         Ok(pools)
     }
 
-    /// Makes the pool allocate the addresses at the ends of networks too, which are otherwise reserved: .0 and .255 in
-    /// IPv4, and the first of each /64 in IPv6.
+    /// Sets whether the pool allocates the addresses at the ends of networks: .0 and .255 in IPv4, and the first of
+    /// each /64 in IPv6.
     ///
-    /// A pool with IPv4 ranges does so only with `also_for_ipv4`, because MetalLB has an option to avoid those
-    /// addresses.
+    /// A pool with only IPv6 ranges always gets them. A pool with any IPv4 range gets them, for both versions, only if
+    /// `also_for_ipv4` is set. That serves MetalLB's `avoidBuggyIPs`.
     pub fn include_ends(&mut self, also_for_ipv4: bool) {
         let has_ipv4 = self.ranges_of(Family::V4).next().is_some();
         self.allocates_reserved = also_for_ipv4 || !has_ipv4;
@@ -136,7 +135,8 @@ impl Pool {
         total.try_into().unwrap_or(u64::MAX)
     }
 
-    /// How many addresses this pool could allocate if it reached from `0.0.0.1` or `::1` up to and including `address`.
+    /// Counts the addresses from 1 up to and including `address`, without reserved ones unless this pool allocates
+    /// those. It ignores the pool's ranges: the caller subtracts two counts to get the size of a range.
     fn allocatable_up_to(&self, address: IpAddr) -> u128 {
         match address {
             IpAddr::V4(v4) if self.allocates_reserved => v4.to_bits().into(),
@@ -148,7 +148,8 @@ impl Pool {
                 u128::from(full_networks * 254 + host.min(254))
             }
             IpAddr::V6(v6) => {
-                // The first address of each /64 is reserved.
+                // The first address of each /64 is reserved. The upper 64 bits count the /64 networks that begin in
+                // this span.
                 let reserved = v6.to_bits() >> 64;
                 v6.to_bits() - reserved
             }
@@ -167,6 +168,8 @@ impl Pool {
         networks.map(|network| network.prefix_len()).min()
     }
 
+    /// Whether `address` lies in one of the pool's ranges. Unlike [`Self::contains`], this includes reserved addresses,
+    /// which are not allocated.
     pub fn spans(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|(first, last)| (*first..=*last).contains(&address))
     }

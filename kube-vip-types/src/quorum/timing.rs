@@ -47,10 +47,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// How long to wait until a VIP grant has certainly expired: the lease duration plus a margin for clock drift.
-    ///
-    /// The name comes from the voters, which withhold their votes for this long so that no new leader is elected
-    /// earlier.
+    /// How long a voter withholds its vote after a heartbeat, so that the leader's VIP grants have certainly expired:
+    /// the lease duration, lengthened by a margin for clock drift.
     pub fn withheld(&self) -> Duration {
         lengthened(self.lease)
     }

@@ -16,7 +16,8 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// Whether it stands for an endpoint that does not serve.
+    /// Whether this backend is only a placeholder for a Kubernetes endpoint that is neither ready nor draining. Port 0
+    /// with weight 0 marks such a placeholder.
     #[doc(hidden)]
     pub fn is_unready(&self) -> bool {
         self.port == 0 && self.weight == 0

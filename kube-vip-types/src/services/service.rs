@@ -48,7 +48,8 @@ impl Service {
         self.annotations.get("loadbalancerIPs").is_some_and(|text| !text.trim().is_empty())
     }
 
-    /// Whether its addresses are held without a ready Pod. Pods may need egress to become ready.
+    /// Whether a node serves this Service's addresses even while no Pod is ready. The `egress` annotation implies that,
+    /// because Pods may need their egress address to become ready.
     pub fn is_served_without_endpoints(&self) -> bool {
         self.annotations.is_on("allow-reconcile-without-endpoints")
             || self.annotations.is_on("egress")

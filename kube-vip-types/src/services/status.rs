@@ -26,9 +26,10 @@ pub struct IngressPort {
 }
 
 impl Ingress {
-    /// `None` for a DNS name.
+    /// Returns this entry's IP address; `None` if it has a DNS name instead.
     pub fn address(&self) -> Option<IpAddr> {
-        self.place.parse().ok()
+        let address_or_dns_name = &self.place;
+        address_or_dns_name.parse().ok()
     }
 }
 
