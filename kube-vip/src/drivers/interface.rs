@@ -23,7 +23,8 @@ pub(crate) trait Driver: Send + Sync {
 
     fn switch(&mut self, _: &Transition<'_>, _: &mut Outcome) {}
 
-    /// Removes what only the old plan needed, and starts what needs the new one in place.
+    /// The last step of applying a plan, after traffic has been switched. It removes what only the old plan needed, and
+    /// does any work that had to wait for the switch.
     fn retire<'a>(&'a mut self, _: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
         done()
     }

@@ -30,11 +30,12 @@ impl Driver for Addresses {
     ) -> Step<'a> {
         let Transition { view, from, to, has_programs, .. } = *transition;
 
-        // Addresses are "limited" if they expire. A change of that concerns all of them, not only the new ones.
+        // If expiry gets turned on or off, all existing addresses must be rewritten.
         let was_expiry_enabled = self.are_limited();
         set_address_options(self, transition);
+        let is_expiry_enabled = self.are_limited();
         // An audit compares with the kernel's state, instead of applying only the difference between the plans.
-        let needs_full_comparison = transition.is_audit || self.are_limited() != was_expiry_enabled;
+        let needs_full_comparison = transition.is_audit || is_expiry_enabled != was_expiry_enabled;
 
         // Adding thousands of addresses takes seconds, and the eBPF programs can balance without them. So only the
         // addresses that have no balanced port are urgent.
@@ -72,8 +73,8 @@ impl Driver for Addresses {
                 record_added(Addresses::build(self, wanted).await, outcome);
             }
 
-            // An audit is a transition that compares with the kernel's state. It uses the inherent method
-            // `Addresses::retire`, which checks every address. Otherwise only the known difference is removed.
+            // An audit checks each of the kernel's addresses, with the inherent method that is also named `retire`. Any
+            // other transition removes only the difference between the plans.
             let report = if transition.is_audit {
                 Addresses::retire(self, wanted).await
             } else {
@@ -93,6 +94,7 @@ impl Driver for Addresses {
         })
     }
 
+    /// Removes all addresses that kube-vip has added, and records any errors in `outcome`.
     fn close<'a>(&'a mut self, _: &'a Fence, outcome: &'a mut Outcome) -> Step<'a> {
         Box::pin(async { outcome.fail(self.clear().await.errors) })
     }
@@ -103,14 +105,14 @@ impl Driver for Addresses {
 fn set_address_options(addresses: &mut Addresses, transition: &Transition<'_>) {
     let Transition { config, to: new_plan, has_programs, .. } = *transition;
 
-    // Adopt or remove the VIPs that another program has left on this host.
+    // Tell it how to recognise the VIPs that another program has left on this host. It adopts or removes them later.
     if config.election.fails_over() {
         let config = Arc::clone(config);
         addresses.take_over(Box::new(move |link, address| is_vip_link(&config, link, address)));
     }
 
     // Without the eBPF programs, addresses get a limited lifetime, so that they vanish if the agent dies. But a BGP
-    // graceful restart needs them to stay.
+    // graceful restart needs them to stay. The plan can also ask for a limited lifetime.
     let uses_graceful_restart = config.awaits_restart();
     let has_limited_lifetime =
         (!has_programs && !uses_graceful_restart) || new_plan.dataplane.addresses_expire;
@@ -139,7 +141,8 @@ impl Transition<'_> {
 
     /// Whether the host may have addresses that the last plan does not list.
     fn may_have_leftovers(&self) -> bool {
-        // The agent starts from an empty plan, although a killed predecessor may have left addresses.
+        // The agent starts from an empty plan, although a killed predecessor may have left addresses. The first plan is
+        // always an audit, which compares the plan with the kernel's state.
         let may_be_first_plan = self.is_audit && self.from.dataplane.vips.is_empty();
         // A failed transition may have left some too.
         self.is_retry || may_be_first_plan
@@ -206,12 +209,15 @@ impl Driver for Proxies {
         done()
     }
 
+    /// Puts the new plan into effect by starting and updating its listeners. Any errors are recorded in `outcome`.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         self.configure(transition.config);
-        outcome.fail_with(self.start_listeners(&transition.to.proxies));
+        let errors = self.start_listeners(&transition.to.proxies);
+        outcome.fail_with(errors);
     }
 
-    /// Runs after the removal of the addresses.
+    /// Closes the listeners that only the old plan had. This runs after their VIPs are removed, so that the last
+    /// clients are served rather than refused.
     fn retire<'a>(&'a mut self, _: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
         self.close_outdated();
         done()
@@ -225,19 +231,19 @@ impl Driver for Proxies {
 }
 
 impl Driver for dataplane::Driver {
-    /// Prepares for a new plan by running the periodic upkeep at once. That renews the nftables rules that must be in
-    /// place before any address is added.
+    /// The first step of applying a plan. It runs the periodic upkeep (`tick`) at once, to renew the nftables rules
+    /// that must be in place before any address is added.
     fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
         self.tick(transition.to)
     }
 
-    /// Applies the new plan to the data plane, and leaves in `outcome` what the later drivers need.
+    /// Switches the data plane to the new plan, and leaves in `outcome` what the later drivers need.
     ///
     /// They need to know the interfaces on which the balancer runs at TC ingress. If flows are replicated to other
     /// hosts (`has_peers`), they also need a snapshot of the eBPF maps after each change.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         let Transition { config, from, to, has_peers, is_retry, is_audit, .. } = *transition;
-        // An audit makes `apply` check the kernel's state too, such as whether the programs are still attached.
+        // This makes the `apply` below check the kernel's state too, such as whether the programs are still attached.
         if is_audit {
             self.audit();
         }
@@ -248,6 +254,7 @@ impl Driver for dataplane::Driver {
 
         match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
             Ok(changes) => {
+                // A retry follows a failed attempt, which may have written some maps already.
                 let may_have_changed_maps = is_retry || changes != Changes::default();
                 // The snapshot is built from the plan too, so a changed plan needs one even if no map was written.
                 let needs_snapshot =
@@ -288,9 +295,11 @@ impl Driver for dataplane::Driver {
 }
 
 impl Driver for Option<Arc<Peers>> {
-    /// Passes the data plane's new snapshot to flow replication, if that runs and the data plane has changed.
+    /// Passes the data plane's new snapshot to flow replication, if the data plane has changed. `self` is `None` if
+    /// this agent replicates no flows.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         if let (Some(peers), Some(snapshot)) = (self, outcome.snapshot.take()) {
+            // While the IPv6 programs are loading, replication must ask peers to resend IPv6 flows later.
             peers.set_snapshot(MapSnapshot { awaits_ipv6: transition.awaits_ipv6, ..snapshot });
         }
     }

@@ -39,14 +39,16 @@ impl Addresses {
 
     /// Removes the addresses that are in `from` but not in `to`.
     ///
-    /// Unlike [`retire`](Self::retire), this lists all of the kernel's addresses only if something unexpected happens.
-    /// So it assumes that the two sets cover all our addresses, and that no other program has left a VIP behind.
+    /// Unlike [`retire`](Self::retire), this lists all of the kernel's addresses only as a fallback: if there are many
+    /// to remove, one was not added by this process, or a removal fails. So it assumes that the two sets cover all our
+    /// addresses, and that no other program has left a VIP behind.
     pub async fn retire_from(
         &mut self,
         from: &CowSet<HeldAddress>,
         to: &CowSet<HeldAddress>,
     ) -> Report {
         let mut removed = Vec::new();
+        // `remove_old` appends each address that it removes to `removed`, and returns `None` if it has to give up.
         let is_complete = self.remove_old(from, to, &mut removed).await.is_some();
 
         let mut report = if is_complete { Report::default() } else { self.retire(to).await };

@@ -119,12 +119,13 @@ impl Entry {
         self.message.header.prefix_len == if self.address.is_ipv4() { 32 } else { 128 }
     }
 
-    /// Whether this is a /32 or /128 without a metric or protocol.
-    pub(super) fn is_unmarked_host(&self) -> bool {
-        self.is_host_prefix() && !self.has_marks()
+    /// Whether this is a /32 or /128 without a metric or protocol number, by which a program could mark it as its own.
+    pub(super) fn is_unmarked_host_prefix(&self) -> bool {
+        self.is_host_prefix() && !self.has_metric_or_protocol()
     }
 
-    pub(super) fn has_marks(&self) -> bool {
+    /// Whether the address has a metric or a protocol number. kube-vip sets both, to recognise its own addresses.
+    pub(super) fn has_metric_or_protocol(&self) -> bool {
         self.metric.is_some() || self.protocol.is_some()
     }
 

@@ -120,7 +120,7 @@ impl Addresses {
             // This gets the time of each finished batch of changes, to show that the agent is not stuck.
             progress: watch::Sender::new(Instant::now()),
             shutdown,
-            // No address of another program is taken for a VIP that moves between hosts, until `take_over` is called.
+            // Until `take_over` sets a real filter, no address of another program counts as a leftover VIP.
             is_floating: Box::new(|_interface, _address| false),
         }
     }
@@ -130,7 +130,8 @@ impl Addresses {
         self.progress = progress;
     }
 
-    /// Stops adding addresses once a shutdown signal arrives, because thousands would take seconds.
+    /// Sets the channel that signals the agent's shutdown. Once it does, no further addresses are added, because adding
+    /// thousands of them would take seconds.
     pub fn end_with(&mut self, shutdown: watch::Receiver<Option<SignalKind>>) {
         self.shutdown = shutdown;
     }
@@ -142,11 +143,12 @@ impl Addresses {
         self.is_floating = is_floating;
     }
 
-    /// Sets whether addresses expire a few seconds after the last [`Addresses::build`]. Otherwise a crash leaves the
-    /// VIP configured, and replies from local backends never reach the next owner, which uses the VIP as its NAT
-    /// source.
-    pub fn limit(&mut self, limited: bool) {
-        self.expires = limited;
+    /// Sets whether addresses have a limited lifetime, and so expire a few seconds after the last [`Addresses::build`].
+    ///
+    /// Without that, a crash leaves the VIP configured on this host. The next owner uses the VIP as its NAT source, so
+    /// replies from this host's backends would never reach it.
+    pub fn limit(&mut self, should_expire: bool) {
+        self.expires = should_expire;
         self.next_refresh = Instant::now();
     }
 
@@ -155,7 +157,7 @@ impl Addresses {
         self.global_scope = global;
     }
 
-    /// Whether addresses expire and so need periodic refreshing.
+    /// Whether addresses have a limited lifetime, and so need periodic refreshing.
     pub fn are_limited(&self) -> bool {
         self.expires
     }
@@ -214,7 +216,9 @@ impl Addresses {
         for HeldAddress { interface, address } in &self.foreign {
             info!(%address, %interface, "keeping an address that kube-vip did not add");
         }
-        self.retire(&CowSet::new()).await
+
+        let addresses_to_keep = CowSet::new();
+        self.retire(&addresses_to_keep).await
     }
 
     /// Adds or repairs the `desired` addresses, and reads them back from the kernel. The outcome for each goes into
@@ -228,7 +232,7 @@ impl Addresses {
     ) -> Result<u32, NetlinkError> {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
-        let present = index_entries(&entries);
+        let present = entries_by_ifindex_and_ip(&entries);
         // The kubelet takes an interface's first address for the node's. A VIP in that place must be added again.
         let misordered_interfaces = self.interfaces_with_vip_first(&entries);
         let (additions, shortest_lifetime) =
@@ -350,7 +354,7 @@ impl Addresses {
         added: Vec<(&HeldAddress, u32)>,
         report: &mut Report,
     ) {
-        let present = index_entries(entries);
+        let present = entries_by_ifindex_and_ip(entries);
         let is_bulk_change = added.len() > self.own_addresses.len() / 2;
 
         for (wanted, index) in added {
@@ -381,7 +385,7 @@ impl Addresses {
         let entries = list(&requests).await?;
 
         // Forget our addresses that the kernel no longer has.
-        let present = index_entries(&entries);
+        let present = entries_by_ifindex_and_ip(&entries);
         self.own_addresses.retain(|key, _| present.contains_key(key));
 
         let unwanted = self.find_unwanted(&entries, is_kept);
@@ -404,7 +408,7 @@ impl Addresses {
             let is_ours = self.owns(entry);
             // This cheap test saves looking up the interface's name. A VIP that another program has left behind is a
             // /32 or /128 without a metric or protocol.
-            let may_be_orphaned_vip = entry.is_unmarked_host();
+            let may_be_orphaned_vip = entry.is_unmarked_host_prefix();
             if !is_ours && !may_be_orphaned_vip {
                 continue;
             }
@@ -465,13 +469,15 @@ impl Addresses {
     /// address also counts if this process remembers adding it.
     fn owns(&self, entry: &Entry) -> bool {
         let key = (entry.index(), entry.address());
-        entry.is_marked(self.tag) || (!entry.has_marks() && self.own_addresses.contains_key(&key))
+        entry.is_marked(self.tag)
+            || (!entry.has_metric_or_protocol() && self.own_addresses.contains_key(&key))
     }
 
-    /// Whether another program has left the address behind: it is a /32 or /128 without a creator's marks, and one of
-    /// the VIPs that move between hosts.
+    /// Whether the address is a VIP that another program has left behind.
+    ///
+    /// It must be a /32 or /128 without a metric or protocol number, and one of the VIPs that move between hosts.
     fn is_orphaned_vip(&self, interface: &str, entry: &Entry) -> bool {
-        entry.is_unmarked_host()
+        entry.is_unmarked_host_prefix()
             && !self.owns(entry)
             && (self.is_floating)(interface, &entry.address())
     }
@@ -556,8 +562,8 @@ impl<'a> Addition<'a> {
 
     /// The replacement of an `existing` address.
     ///
-    /// `is_vip_first` means that its interface lists a VIP before the node's own address. An IPv4 VIP must then be
-    /// deleted and added again, because the kubelet takes the first address for the node's.
+    /// `is_vip_first` means that the interface lists a VIP before the node's own address. The kubelet would use that
+    /// VIP as the node's IP. An IPv4 VIP is then deleted and added again, which moves it to the end.
     fn replace(wanted: &'a HeldAddress, existing: &'a Entry, is_vip_first: bool) -> Self {
         let is_misplaced = is_vip_first && wanted.address.is_ipv4();
         Self {
@@ -572,7 +578,9 @@ impl<'a> Addition<'a> {
 /// Addresses by ifindex and IP. If an IP has several prefix lengths, the first entry wins.
 type AddressIndex<'a> = HashMap<(u32, IpAddr), &'a Entry>;
 
-fn index_entries(entries: &[Entry]) -> AddressIndex<'_> {
+/// Builds a lookup table of the kernel's addresses. If an IP has several prefix lengths, its first entry wins.
+fn entries_by_ifindex_and_ip(entries: &[Entry]) -> AddressIndex<'_> {
+    // A later insertion replaces an earlier one, so insert in reverse.
     entries.iter().rev().map(|entry| ((entry.index(), entry.address()), entry)).collect()
 }
 

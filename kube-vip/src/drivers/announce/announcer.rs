@@ -44,9 +44,8 @@ pub trait Announcer: Send + Sync {
 impl dyn Announcer + '_ {
     /// The status condition for the announcer's current error; `None` if it has none.
     pub(crate) fn condition(&self) -> Option<Condition> {
-        // `AnnouncementFailed` is the milder of the two: despite the error, announcements can still reach the network.
-        let reaches_network = self.is_heard();
-        let code = if reaches_network { Code::AnnouncementFailed } else { Code::NotAnnouncing };
+        let can_still_announce = self.is_heard();
+        let code = if can_still_announce { Code::AnnouncementFailed } else { Code::NotAnnouncing };
         let error = self.trouble()?;
         Some(code.about(HOST, error))
     }

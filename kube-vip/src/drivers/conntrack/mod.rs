@@ -39,9 +39,9 @@ pub(crate) struct Conntrack {
     /// The Services as last seen, for their statuses; `None` until they are listed.
     services: Option<Services>,
     /// The ports that have recently come to this host's proxy.
-    newly_proxied_ports: Schedule,
+    sweeps_of_proxied_ports: Schedule,
     /// The UDP ports that have recently entered a Service's status.
-    newly_published_ports: Schedule,
+    sweeps_of_published_ports: Schedule,
     /// When each new UDP port of a Service appeared, until its entries are compared with its endpoints.
     udp_ports_awaiting_endpoints: BTreeMap<SocketAddr, Instant>,
     /// When each TCP port has left the proxy.
@@ -68,7 +68,8 @@ impl Driver for Conntrack {
         }
     }
 
-    /// Flushes the conntrack entries of the VIPs that were added only after the switch to the new plan.
+    /// The last step of applying a plan. Some new VIPs are assigned only in this step, so their conntrack entries are
+    /// flushed here.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -120,7 +121,7 @@ impl Conntrack {
         let before = self.services.take().unwrap_or_default();
 
         for port in newly_published_udp_ports(&before, &services) {
-            self.newly_published_ports.add(port);
+            self.sweeps_of_published_ports.add(port);
             // Also queue the port for a later sweep, which deletes its entries that lead to no current endpoint. In the
             // first list, ports only seem new because the agent has just started.
             if !is_first_list {
@@ -130,40 +131,45 @@ impl Conntrack {
         self.services = Some(services);
     }
 
-    /// Deletes the conntrack entries without NAT of the ports that the new plan hands to the service proxy
-    /// (kube-proxy), and schedules further sweeps for them. Such an entry would keep the proxy's rules from translating
-    /// its client.
+    /// For each port that the new plan hands to the service proxy (kube-proxy), deletes the untranslated conntrack
+    /// entries. Such an entry would keep the proxy's NAT rules from applying to its client.
     fn delete_entries_of_ports_handed_to_proxy(&mut self, transition: &Transition<'_>) {
         let ports = ports_handed_to_proxy(transition);
         if !ports.is_empty() {
             block_in_place(|| sweeps::delete_untranslated(&ports));
         }
 
+        // Schedule further sweeps, since the proxy may still be writing its rules.
         for port in ports {
-            self.newly_proxied_ports.add(port);
+            self.sweeps_of_proxied_ports.add(port);
         }
     }
 
-    /// Advances the schedules of the ports that are new to the service proxy (kube-proxy) by a second, and spawns a
-    /// task that deletes the stale conntrack entries of those that are due. Returns `None` if no port is due.
+    /// Spawns a task that deletes the stale conntrack entries of ports that are new to the service proxy (kube-proxy).
+    /// Returns `None` if no port is due. Call it once a second, because it advances the schedules.
     ///
-    /// A port is newly proxied if this host has begun to leave its clients to the proxy, and newly published if it has
-    /// appeared in a Service's status. Their entries without NAT are deleted several times, because the proxy may still
-    /// be writing its rules. The entries that lead from a new UDP port to a former Pod are deleted once, when its
-    /// endpoints are known.
+    /// * A port that this host has begun to leave to the proxy loses its entries without NAT.
+    /// * A UDP port that has appeared in a Service's status loses those of them that have seen no reply, if its
+    ///   datagrams need the proxy's NAT on this host.
+    /// * A new UDP port loses its entries that lead to former Pods, once its endpoints are known.
+    ///
+    /// The first two are repeated several times, because the proxy may still be writing its rules.
     fn start_sweep_of_new_ports(&mut self, dataplane: &DataPlane) -> Option<JoinHandle<()>> {
-        let proxied_ports = self.newly_proxied_ports.advance();
-        let mut published_ports = self.newly_published_ports.advance();
-        published_ports.retain(|port| self.loses_untranslated_flows(*port, dataplane));
+        let due_proxied_ports = self.sweeps_of_proxied_ports.advance();
+        let mut due_published_ports = self.sweeps_of_published_ports.advance();
+        due_published_ports.retain(|port| self.needs_proxy_nat(*port, dataplane));
         let endpoints_by_port = self.take_endpoints_of_new_udp_ports();
-        if proxied_ports.is_empty() && published_ports.is_empty() && endpoints_by_port.is_empty() {
+        if due_proxied_ports.is_empty()
+            && due_published_ports.is_empty()
+            && endpoints_by_port.is_empty()
+        {
             return None;
         }
 
         Some(spawn_blocking(move || {
             sweeps::delete_flows_to_former_pods(&endpoints_by_port);
-            sweeps::delete_untranslated(&proxied_ports);
-            sweeps::delete_unanswered_datagrams(&published_ports);
+            sweeps::delete_untranslated(&due_proxied_ports);
+            sweeps::delete_unanswered_datagrams(&due_published_ports);
         }))
     }
 
@@ -185,9 +191,9 @@ impl Conntrack {
     /// Whether the datagrams to a Service's UDP `port` are lost on this host unless the service proxy (kube-proxy)
     /// translates them to a Pod's address.
     ///
-    /// They are lost if this host has the address, or if kube-proxy drops them. Otherwise this host passes them on to
-    /// the address's owner.
-    fn loses_untranslated_flows(&self, port: SocketAddr, dataplane: &DataPlane) -> bool {
+    /// They are lost if the address is assigned to this host, which then does not forward them, or if kube-proxy drops
+    /// them. Otherwise this host passes them on to the address's owner.
+    fn needs_proxy_nat(&self, port: SocketAddr, dataplane: &DataPlane) -> bool {
         let Some(ports) = &self.ports else { return false };
         let Some(balancer) = ports.get(&(port.ip(), port.port(), Protocol::Udp)) else {
             return false;
@@ -198,7 +204,8 @@ impl Conntrack {
             return true;
         }
 
-        // With traffic policy Local, which disables source NAT, kube-proxy drops them on a node without an endpoint.
+        // With traffic policy Local, kube-proxy drops them on a node without an endpoint. That policy shows here as a
+        // balancer without source NAT.
         let is_policy_local = balancer.nat_source == NatSource::Nobody;
         let this_node = dataplane.local().map(|(name, _)| name.as_str());
         let has_local_endpoint =
@@ -206,8 +213,8 @@ impl Conntrack {
         is_policy_local && !has_local_endpoint
     }
 
-    /// Returns the endpoints of the new UDP ports whose conntrack entries have yet to be compared with them, and
-    /// removes those ports from `udp_ports_awaiting_endpoints`.
+    /// Takes the ports that have endpoints out of `udp_ports_awaiting_endpoints`, and returns each with its endpoints.
+    /// The caller then deletes the conntrack entries that lead anywhere else.
     ///
     /// A port without endpoints stays there, because its EndpointSlices may not have been read yet.
     fn take_endpoints_of_new_udp_ports(&mut self) -> BTreeMap<SocketAddr, BTreeSet<SocketAddr>> {
@@ -298,7 +305,7 @@ impl Conntrack {
         // programs, it serves all clients. The first plan is exempt: its ports only seem new because the agent has just
         // started, and its endpoints may come from an outdated file.
         let may_have_proxy = transition.view.has_service_proxy || !transition.has_programs;
-        let sweeps_local_clients = may_have_proxy && !is_first_plan;
+        let may_proxy_local_clients = may_have_proxy && !is_first_plan;
 
         for change in old_ports.changes(new_ports) {
             let (address, number, protocol) = *change.key;
@@ -308,20 +315,21 @@ impl Conntrack {
             }
 
             let port = SocketAddr::new(address, number);
-            // The first list gets the entries deleted that lead to former Pods, and the second those without NAT.
-            if sweeps_local_clients {
+            // Once the endpoints are known, delete the entries that lead to former Pods.
+            if may_proxy_local_clients {
                 self.udp_ports_awaiting_endpoints.insert(port, Instant::now());
             }
+            // Delete the entries without NAT too.
             if is_proxied(transition, port) {
-                self.newly_proxied_ports.add(port);
+                self.sweeps_of_proxied_ports.add(port);
             }
         }
 
-        // A local Pod may have a flow without NAT to an address that this host has just taken over. That worked while
-        // another host had the address, but this host would refuse it. So those entries are deleted too.
+        // A local Pod may have a flow without NAT to an address that this host has just taken over. Its datagrams used
+        // to go to the previous owner, but this host would refuse them. So those entries are deleted too.
         for port in udp_ports_taken_over(transition) {
-            if sweeps_local_clients || is_proxied(transition, port) {
-                self.newly_proxied_ports.add(port);
+            if may_proxy_local_clients || is_proxied(transition, port) {
+                self.sweeps_of_proxied_ports.add(port);
             }
         }
     }

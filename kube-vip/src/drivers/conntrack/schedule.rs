@@ -14,8 +14,10 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
+    /// Schedules conntrack sweeps of `port`, at the [`SWEEP_AGES`] in seconds from this call.
     pub(super) fn add(&mut self, port: SocketAddr) {
-        self.ages.insert(port, 0);
+        let age_in_seconds = 0;
+        self.ages.insert(port, age_in_seconds);
     }
 
     /// Ages the ports by a second, and returns those whose stale conntrack entries are to be swept now.

@@ -15,7 +15,9 @@ fn delete_matching(is_stale: impl Fn(&Connection) -> bool) -> Result<usize, Netf
 
 /// Whether destination NAT has redirected the flow, as the service proxy does to a Pod.
 fn has_destination_nat(flow: &Connection) -> bool {
-    flow.server != flow.target
+    let original_destination = flow.target;
+    let destination_after_nat = flow.server;
+    destination_after_nat != original_destination
 }
 
 /// Deletes the conntrack entries to `ports` that have no destination NAT, except those of open connections.

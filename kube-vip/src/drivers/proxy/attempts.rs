@@ -39,7 +39,8 @@ impl<'a> Attempts<'a> {
     /// Picks a server and connects to it with `open`, retrying as the settings allow. Each attempt is noted in the
     /// access log `record`.
     ///
-    /// Returns the connection with its reserved place on the server, or the reason for giving up.
+    /// Returns the connection with its reservation, which counts against the server's connection limit, or the reason
+    /// for giving up.
     pub(super) async fn connect<T, F: Future<Output = io::Result<T>>>(
         &mut self,
         record: &mut Record,
@@ -50,9 +51,8 @@ impl<'a> Attempts<'a> {
 
         loop {
             let reservation = selector.assign(client, &self.failed_servers).await?;
-            // With session affinity, a client that has not reached its server yet is new, and may move to another.
-            // Another connection of the client can change that, so it is checked for each attempt. `prepare_retry`
-            // reads it too.
+            // With session affinity, a client may move to another server until it has connected once. A parallel
+            // connection of the client may have succeeded meanwhile, so check this for each attempt.
             self.is_new_client =
                 self.settings.remembers_client_servers() && selector.is_new_client(client);
 
@@ -80,7 +80,7 @@ impl<'a> Attempts<'a> {
                 }
             };
 
-            // Free the place on the server before any pause.
+            // Release the reservation before any pause.
             drop(reservation);
             self.prepare_retry(server, failure, started).await?;
         }
@@ -96,12 +96,13 @@ impl<'a> Attempts<'a> {
         failure: End,
         started: Instant,
     ) -> Result<(), End> {
-        // A new client has session affinity, but has never reached its server. It is not bound yet, so it moves on.
+        // Session affinity binds a client only once it has connected. Until then, reassign it to the next server.
         if self.is_new_client {
             self.session.selector.move_new_client(self.client(), &server);
         }
         self.failed_servers.push(server);
 
+        // Without the `retries` option, there are no pauses, and no server is tried twice.
         let Some(max_retries) = self.settings.options.proxy.retries else {
             return if self.may_retry_by_default() { Ok(()) } else { Err(failure) };
         };

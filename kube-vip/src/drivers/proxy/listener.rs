@@ -21,7 +21,7 @@ use super::selector::Selector;
 use super::settings::{Mode, Settings};
 use super::socket::{Client, enable_keepalive};
 use super::{http, lock, tcp};
-use crate::linux::poll::poll;
+use crate::linux::poll::poll as register_with_runtime;
 use crate::linux::runtime_thread::RuntimeThread;
 use crate::linux::tcp::bind_group;
 
@@ -125,9 +125,9 @@ impl Listener {
         socket.set_tcp_nodelay(true)?;
         enable_keepalive(&SockRef::from(&socket));
 
-        // `poll` registers the socket with the current runtime, which must be that of `thread`.
+        // The socket must be registered with the runtime of `thread`.
         let _in_runtime = thread.enter();
-        let socket: Arc<AsyncFd<Socket>> = Arc::new(poll(socket)?);
+        let socket: Arc<AsyncFd<Socket>> = Arc::new(register_with_runtime(socket)?);
         let task = thread.spawn(serve(Arc::clone(&socket), address, Arc::clone(&self.shared)));
 
         // The permit counts the socket against the proxy's budget of file descriptors.
@@ -274,7 +274,8 @@ impl Session {
         &self.listener.traffic
     }
 
-    /// Whether the client should open a new connection for its next request.
+    /// Whether the client should open a new connection for its next request. That is so once its listener has stopped,
+    /// or has switched to the backend selector of another load balancer.
     pub(super) fn is_outdated(&self) -> bool {
         self.listener.is_stopped.load(Ordering::Relaxed)
             || !Arc::ptr_eq(&lock(&self.listener.selector), &self.selector)

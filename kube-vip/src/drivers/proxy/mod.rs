@@ -107,6 +107,7 @@ impl Proxies {
         }
     }
 
+    /// Whether one of the `wanted` proxies should listen on this host (`here`), but has no listener yet.
     pub(crate) fn lacks_listener(&self, wanted: &BTreeMap<SocketAddr, Proxy>) -> bool {
         wanted.iter().any(|(address, proxy)| proxy.here && !self.listeners.contains_key(address))
     }

@@ -14,7 +14,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const GATEWAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// For a request's head, and with `type: http` for that of the response.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mode {
@@ -107,14 +107,17 @@ impl Settings {
     }
 
     pub(super) fn request_timeout(&self) -> Duration {
-        self.timeouts().request.or(self.timeouts().client).unwrap_or(HEAD_TIMEOUT)
+        self.timeouts().request.or(self.timeouts().client).unwrap_or(HEADERS_TIMEOUT)
     }
 
     pub(super) fn keep_alive_timeout(&self) -> Duration {
         self.timeouts().keep_alive.unwrap_or(self.request_timeout())
     }
 
+    /// How long a backend may take to send its response headers. Unless it is configured, only gateway mode (`type:
+    /// http`) has a limit.
     pub(super) fn response_timeout(&self) -> Option<Duration> {
-        self.timeouts().server.or((self.mode == Mode::Gateway).then_some(HEAD_TIMEOUT))
+        let default = (self.mode == Mode::Gateway).then_some(HEADERS_TIMEOUT);
+        self.timeouts().server.or(default)
     }
 }

@@ -101,6 +101,7 @@ impl Proxies {
 
     /// Whether a client is still connected. Only meaningful after [`Self::stop_accepting`].
     pub(crate) fn has_connections(&self) -> bool {
+        // Each open connection holds a reference to its load balancer's selector, besides the one in this map.
         self.selectors.values().any(|selector| Arc::strong_count(selector) > 1)
     }
 

@@ -21,7 +21,7 @@ pub struct BgpAnnouncer {
     desired_routes: watch::Sender<DesiredRoutes>,
     sessions: Vec<Handle>,
     listeners: Listeners,
-    options: Arc<FeatureOptions>,
+    feature_options: Arc<FeatureOptions>,
     /// Set once the agent starts shutting down.
     shutdown_reason: Option<ShutdownReason>,
 }
@@ -37,7 +37,7 @@ impl BgpAnnouncer {
             desired_routes: watch::Sender::default(),
             sessions: Vec::new(),
             listeners: Listeners::default(),
-            options: Arc::default(),
+            feature_options: Arc::default(),
             shutdown_reason: None,
         }
     }
@@ -92,9 +92,9 @@ impl BgpAnnouncer {
         let routes = if routing.converged { Arc::clone(planned_routes) } else { Arc::default() };
         *desired_routes = DesiredRoutes {
             routes: Some(routes),
-            rules: self.options.rules.clone(),
-            // An address's reach includes the aggregate routes that cover it.
-            reaches: self.options.reaches(),
+            rules: self.feature_options.rules.clone(),
+            // `reaches` has the aggregate routes (shorter prefixes) that each address asks for.
+            aggregate_requests: self.feature_options.reaches(),
             drained_at: None,
         };
     }
@@ -144,8 +144,10 @@ fn is_same_session(old: &Peering, new: &Peering) -> bool {
 }
 
 impl Announcer for BgpAnnouncer {
+    /// Stores the options that the plan does not carry, such as which routers get each address, and its aggregate
+    /// routes.
     fn configure(&mut self, config: &Config) {
-        self.options = Arc::clone(&config.features);
+        self.feature_options = Arc::clone(&config.features);
     }
 
     /// Publishes the routes to the session tasks if they have changed, and matches the sessions to the configured
@@ -173,7 +175,7 @@ impl Announcer for BgpAnnouncer {
         let sessions = self.sessions();
         if sessions.is_empty() {
             // An agent that may also announce by ARP or NDP can do without a router.
-            if self.options.is_mixed {
+            if self.feature_options.is_mixed {
                 return None;
             }
             return Some("no BGP router is configured for this node yet".to_owned());
@@ -185,6 +187,7 @@ impl Announcer for BgpAnnouncer {
         Some("no BGP session is established".to_owned())
     }
 
+    /// Whether routes can be announced: a BGP session is established, or none is needed.
     fn is_heard(&self) -> bool {
         self.trouble().is_none()
     }

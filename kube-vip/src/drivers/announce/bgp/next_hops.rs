@@ -25,14 +25,14 @@ pub(super) struct Tracker {
     /// The next hop for the IP version that the connection does not use.
     other_family_next_hop: Option<IpAddr>,
     /// Consecutive refreshes without `local`; `None` if it was never an interface's address.
-    times_local_missing: Option<u32>,
+    local_address_misses: Option<u32>,
     /// Address changes since the last successful refresh. They avoid listing thousands of VIPs at rest.
     events: Option<Events>,
 }
 
 impl Tracker {
     pub(super) fn new(local: IpAddr) -> Self {
-        Self { local, other_family_next_hop: None, times_local_missing: None, events: None }
+        Self { local, other_family_next_hop: None, local_address_misses: None, events: None }
     }
 
     /// Rereads the host's addresses if they may have changed. A failure keeps the previous next hops. Cancel safe.
@@ -41,12 +41,13 @@ impl Tracker {
         let is_unchanged = self.events.as_mut().is_some_and(|events| events.try_next().is_none());
         // While the connection's own address is missing, keep looking, to tell a brief absence from its removal. The
         // count is `None` if that address has never been seen on an interface.
-        let is_local_missing = self.times_local_missing.is_some_and(|times| times > 0);
+        let is_local_missing = self.local_address_misses.is_some_and(|times| times > 0);
         if is_unchanged && !is_local_missing {
             return;
         }
 
-        // Without a subscription, the next call lists the addresses again if this one fails or is cancelled.
+        // Drop the subscription until the listing has succeeded. If this call fails or is cancelled, the next one then
+        // lists the addresses again.
         self.events = None;
 
         // Subscribe before listing, so that no change falls between the two.
@@ -65,7 +66,7 @@ impl Tracker {
     ///
     /// Without this check, the session would notice only when its hold timer expires.
     pub(super) fn is_local_removed(&self) -> bool {
-        self.times_local_missing.is_some_and(|times| times >= MAX_TIMES_MISSING)
+        self.local_address_misses.is_some_and(|times| times >= MAX_TIMES_MISSING)
     }
 
     /// Returns the IPv4 and IPv6 next hops to announce to `router`.
@@ -99,17 +100,17 @@ impl Tracker {
     /// Updates the tracker from a fresh list of the host's `addresses`.
     ///
     /// If the BGP connection's local address is among them, this picks the next hop for the other IP version from the
-    /// same interface. Otherwise it only counts how often the local address has been missing.
+    /// same interface. Otherwise it counts a miss, provided that the local address has been seen before.
     fn update(&mut self, addresses: &[(AddressHeader, IpAddr)]) {
         let local_entry = addresses.iter().find(|(_, address)| *address == self.local);
         let Some((local_header, _)) = local_entry else {
-            if let Some(times) = &mut self.times_local_missing {
+            if let Some(times) = &mut self.local_address_misses {
                 *times = times.saturating_add(1);
             }
             return;
         };
 
-        self.times_local_missing = Some(0);
+        self.local_address_misses = Some(0);
         self.other_family_next_hop =
             self.choose_other_family_next_hop(addresses, local_header.index);
     }

@@ -68,13 +68,16 @@ pub(super) struct DesiredRoutes {
     /// `None` until the agent has converged or is drained.
     pub(super) routes: Option<Arc<Routes>>,
     pub(super) rules: CowMap<IpAddr, Arc<AddressRule>>,
-    pub(super) reaches: Reaches,
+    /// The aggregate routes that each address asks for.
+    pub(super) aggregate_requests: Reaches,
     /// When draining began. Routes then carry `GRACEFUL_SHUTDOWN`, and are withdrawn after [`DRAIN_DELAY`].
     pub(super) drained_at: Option<Instant>,
 }
 
 impl DesiredRoutes {
+    /// Starts the graceful withdrawal of the routes, unless it has begun already.
     pub(super) fn drain(&mut self) {
+        // If the routes are not known yet (`None`), settle on an empty set.
         self.routes.get_or_insert_default();
         self.drained_at.get_or_insert_with(Instant::now);
     }
@@ -85,7 +88,7 @@ impl DesiredRoutes {
         let all = self.routes.as_ref()?;
         Some(RouterRoutes {
             routes: routes_for(router, all, &self.rules),
-            aggregates: Arc::new(aggregates_for(router, all, &self.reaches)),
+            aggregates: Arc::new(aggregates_for(router, all, &self.aggregate_requests)),
             withdraw_at: self.drained_at.map(|time| time + DRAIN_DELAY),
         })
     }
@@ -209,7 +212,7 @@ impl Handle {
             bfd_monitor: None,
             bfd_error: None,
             has_been_established: false,
-            last_end: None,
+            last_notification: None,
             hold_down: Duration::ZERO,
         };
 
@@ -263,7 +266,7 @@ struct Task {
     bfd_error: Option<String>,
     has_been_established: bool,
     /// The last NOTIFICATION since a session was established.
-    last_end: Option<End>,
+    last_notification: Option<End>,
     /// How long the next session waits before it announces routes.
     hold_down: Duration,
 }
@@ -287,13 +290,13 @@ struct ConnectionState {
 
 /// Why a connection ended.
 enum Outcome {
-    Stopped(ShutdownReason),
+    StoppedByThisHost(ShutdownReason),
     /// A NOTIFICATION was sent or received.
-    Ended(End),
+    EndedByNotification(End),
     /// The router closed the connection without a NOTIFICATION.
-    Closed,
+    ClosedByRouter,
     /// The connection failed or could not be established.
-    Broken(String),
+    ConnectionFailed(String),
 }
 
 type ShutdownReceiver = watch::Receiver<Option<ShutdownReason>>;
@@ -310,7 +313,8 @@ async fn stop_requested(stop_request: &mut ShutdownReceiver) -> ShutdownReason {
 fn close_session(session: &mut Session, reason: ShutdownReason) {
     match reason {
         ShutdownReason::Shutdown => {
-            // The routes are withdrawn before the Cease.
+            // Withdraw the routes by offering none, and let `tick` queue those UPDATEs. Then queue the Cease
+            // NOTIFICATION.
             session.offer(Offer::default());
             session.tick(Instant::now().into_std());
             session.close(Notification::SHUTDOWN);
@@ -359,11 +363,11 @@ impl Task {
             };
             let outcome = match connected {
                 Ok(stream) => self.run_session(stream, &mut stop_request).await,
-                Err(error) => Outcome::Broken(error),
+                Err(error) => Outcome::ConnectionFailed(error),
             };
 
             let router_has_other_session =
-                matches!(outcome, Outcome::Ended(End::Received(COLLISION)));
+                matches!(outcome, Outcome::EndedByNotification(End::Received(COLLISION)));
             if router_has_other_session {
                 self.end_orphaned_session().await;
             }
@@ -385,11 +389,12 @@ impl Task {
 
     /// Makes the router drop a BGP session from before a crash of this host, by no longer sending BFD packets.
     ///
-    /// The router refuses new sessions until the old one's hold time ends, and our BFD packets make it look alive. A
-    /// rebooted kernel cannot reset the old connection if it has a password (RFC 2385 §4.1).
+    /// The router refuses new sessions until the old one's hold time ends, and BFD packets make the old one look alive.
+    /// A TCP reset cannot end it either if it has a password, which a rebooted kernel does not know (RFC 2385 §4.1).
     async fn end_orphaned_session(&mut self) {
         let (Some(router), port) = self.report_sender.borrow().address else { return };
-        let is_bfd_up = self.bfd_monitor.is_some() && !self.is_waiting_for_bfd();
+        let is_bfd_running = self.bfd_monitor.is_some();
+        let is_bfd_up = is_bfd_running && !self.is_bfd_running_but_not_up();
         if !is_bfd_up {
             return;
         }
@@ -416,22 +421,24 @@ impl Task {
         }
 
         let message = match (outcome, state) {
-            (Outcome::Stopped(_), _) => return None,
-            (Outcome::Ended(end), _) => {
+            (Outcome::StoppedByThisHost(_), _) => return None,
+            (Outcome::EndedByNotification(end), _) => {
                 let message = end.to_string();
-                self.last_end = Some(end);
+                self.last_notification = Some(end);
                 message
             }
-            (Outcome::Closed, State::Established) => "the router closed the connection".to_owned(),
+            (Outcome::ClosedByRouter, State::Established) => {
+                "the router closed the connection".to_owned()
+            }
             // Routers refuse connections for a while after an error, so report that error.
-            (Outcome::Closed, _) => match &self.last_end {
+            (Outcome::ClosedByRouter, _) => match &self.last_notification {
                 Some(end) => format!("{end}; since then the router refuses connections"),
                 None => {
                     "the router closed the connection at once; is this node one of its neighbours?"
                         .to_owned()
                 }
             },
-            (Outcome::Broken(error), _) => error,
+            (Outcome::ConnectionFailed(error), _) => error,
         };
         Some(message)
     }
@@ -484,10 +491,10 @@ impl Task {
 
         let outcome = tokio::select! {
             outcome = self.run_event_loop(&mut session, &mut stream, local, remote) => outcome,
-            shutdown_reason = stop_requested(stop_request) => Outcome::Stopped(shutdown_reason),
+            shutdown_reason = stop_requested(stop_request) => Outcome::StoppedByThisHost(shutdown_reason),
         };
 
-        if let Outcome::Stopped(reason) = outcome {
+        if let Outcome::StoppedByThisHost(reason) = outcome {
             close_session(&mut session, reason);
         }
         let _ = timeout(CLOSE_TIMEOUT, close_stream(&mut stream, session.output())).await;
@@ -533,7 +540,7 @@ impl Task {
 
     /// Gives the BGP state machine, `session`, the current next hops, routes and time, and reports its status.
     ///
-    /// Continues with the time at which this must be called again at the latest, or breaks if the session has ended.
+    /// Returns `Continue` with the deadline for the next call, or `Break` if the session has ended.
     async fn advance_session(
         &mut self,
         session: &mut Session,
@@ -552,13 +559,13 @@ impl Task {
         self.end_session_if_path_failed(session, connection)?;
         session.tick(now.into_std());
         if let Some(end) = session.end() {
-            return ControlFlow::Break(Outcome::Ended(end.clone()));
+            return ControlFlow::Break(Outcome::EndedByNotification(end.clone()));
         }
 
-        // The router may send a full routing table, which is ignored. So after input, update the status only if the
-        // session's state has changed.
-        let may_skip_status = connection.was_woken_by_input && !is_check_due;
-        if !may_skip_status || session.state() != self.report_sender.borrow().state {
+        // The router may send a full routing table, which takes many reads and is ignored. To keep those cheap, input
+        // updates the status only if the session's state has changed.
+        let is_status_due = !connection.was_woken_by_input || is_check_due;
+        if is_status_due || session.state() != self.report_sender.borrow().state {
             self.report_session(session);
         }
         connection.was_woken_by_input = false;
@@ -579,7 +586,7 @@ impl Task {
         connection.host_addresses.refresh().await;
         if connection.host_addresses.is_local_removed() {
             let error = format!("local address {} was removed", connection.local.ip());
-            return ControlFlow::Break(Outcome::Broken(error));
+            return ControlFlow::Break(Outcome::ConnectionFailed(error));
         }
         ControlFlow::Continue(())
     }
@@ -599,7 +606,7 @@ impl Task {
 
         tokio::select! {
             read = reader.read(buffer) => match read {
-                Ok(0) => return ControlFlow::Break(Outcome::Closed),
+                Ok(0) => return ControlFlow::Break(Outcome::ClosedByRouter),
                 Ok(count) => {
                     session.receive(&buffer[..count], Instant::now().into_std());
                     connection.was_woken_by_input = true;
@@ -644,7 +651,7 @@ impl Task {
 
         if let Some(deadline) = connection.bfd_deadline
             && now < deadline
-            && self.is_waiting_for_bfd()
+            && self.is_bfd_running_but_not_up()
         {
             return Some(deadline);
         }
@@ -670,7 +677,9 @@ impl Task {
             && current > previous
         {
             session.close(Notification::BFD_DOWN);
-            return ControlFlow::Break(Outcome::Broken("BFD detected a path failure".to_owned()));
+            return ControlFlow::Break(Outcome::ConnectionFailed(
+                "BFD detected a path failure".to_owned(),
+            ));
         }
         ControlFlow::Continue(())
     }
@@ -695,7 +704,7 @@ impl Task {
     }
 
     /// Whether BFD is running, but is not up.
-    fn is_waiting_for_bfd(&self) -> bool {
+    fn is_bfd_running_but_not_up(&self) -> bool {
         self.bfd_monitor.as_ref().is_some_and(|monitor| monitor.health().state != bfd::State::Up)
     }
 
@@ -733,7 +742,7 @@ impl Task {
             info!(router = %self.peering.router.address, "BGP session established");
             self.has_been_established = true;
             self.hold_down = Duration::ZERO;
-            self.last_end = None;
+            self.last_notification = None;
         }
 
         self.report_state(session.state());
@@ -783,7 +792,7 @@ impl Task {
 impl Outcome {
     /// Whether the router has ended the session on purpose: with a Cease NOTIFICATION that reports no BFD failure.
     fn is_deliberate_cease(&self) -> bool {
-        let Self::Ended(End::Received(notification)) = self else { return false };
+        let Self::EndedByNotification(End::Received(notification)) = self else { return false };
         let Notification(code, _subcode) = *notification;
         code == CEASE && *notification != Notification::BFD_DOWN
     }
@@ -792,8 +801,8 @@ impl Outcome {
         match error.kind() {
             io::ErrorKind::ConnectionReset
             | io::ErrorKind::BrokenPipe
-            | io::ErrorKind::NotConnected => Self::Closed,
-            _ => Self::Broken(format!("connection lost: {error}")),
+            | io::ErrorKind::NotConnected => Self::ClosedByRouter,
+            _ => Self::ConnectionFailed(format!("connection lost: {error}")),
         }
     }
 }

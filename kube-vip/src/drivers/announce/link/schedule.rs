@@ -25,7 +25,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most addresses that are announced per interval, because every host on the link gets every frame. More addresses
 /// are divided into groups that take turns.
-const MAX_ADDRESSES_PER_INTERVAL: usize = 300;
+const MAX_ADDRESSES_PER_GROUP: usize = 300;
 
 /// With more addresses than that, the rounds of a burst are at least this far apart for each of them.
 const BURST_TIME_PER_ADDRESS: Duration = Duration::from_micros(100);
@@ -35,27 +35,31 @@ const BURST_TIME_PER_ADDRESS: Duration = Duration::from_micros(100);
 pub(super) struct Cadence {
     interval: Duration,
     /// The number of groups of addresses. One group is announced per interval.
-    groups: u32,
+    group_count: u32,
 }
 
 impl Cadence {
-    pub(super) fn new(interval: Duration, addresses: usize) -> Self {
-        let groups = addresses.div_ceil(MAX_ADDRESSES_PER_INTERVAL).max(1) as u32;
-        Self { interval: interval.max(MIN_INTERVAL), groups }
-    }
-
-    /// The time between two announcements of one address.
-    pub(super) fn period(self) -> Duration {
-        self.interval * self.groups
-    }
-
-    /// Returns the minimum time between two of the quick repetitions with which a new address is announced.
+    /// Computes the timing for announcing this many `addresses`.
     ///
-    /// Large numbers of addresses are divided into groups that take turns, to limit the broadcast traffic. The gap
-    /// leaves time for the frames of all other groups, so it is zero if there is only one.
+    /// To limit broadcasts, they are divided into groups that take turns. One group is announced per `interval`.
+    pub(super) fn new(interval: Duration, addresses: usize) -> Self {
+        let group_count = addresses.div_ceil(MAX_ADDRESSES_PER_GROUP).max(1) as u32;
+        Self { interval: interval.max(MIN_INTERVAL), group_count }
+    }
+
+    /// The time between two announcements of one address. Addresses take turns in groups, and each group takes one
+    /// interval.
+    pub(super) fn period(self) -> Duration {
+        self.interval * self.group_count
+    }
+
+    /// A new address is announced several times in quick succession (a burst). Returns the minimum gap between those.
+    ///
+    /// Addresses take turns in groups, to limit the broadcast traffic. The gap leaves time for the frames of all other
+    /// groups, so it is zero if there is only one.
     fn burst_gap(self) -> Duration {
-        let time_per_group = BURST_TIME_PER_ADDRESS * MAX_ADDRESSES_PER_INTERVAL as u32;
-        let other_groups = self.groups - 1;
+        let time_per_group = BURST_TIME_PER_ADDRESS * MAX_ADDRESSES_PER_GROUP as u32;
+        let other_groups = self.group_count - 1;
         time_per_group * other_groups
     }
 }
@@ -65,16 +69,18 @@ impl Cadence {
 pub(super) struct Schedule {
     started: Instant,
     /// The address's serial number, which selects its group.
-    serial: u32,
+    serial_number: u32,
     round: usize,
     failures: u32,
-    sends_request_and_reply: bool,
+    is_defending: bool,
 }
 
 impl Schedule {
-    /// The first round is due at once.
-    pub(super) fn new(now: Instant, serial: u32) -> Self {
-        Self { started: now, serial, round: 0, failures: 0, sends_request_and_reply: false }
+    /// Starts the schedule of an address at `now`. The caller sends the first announcement at once.
+    ///
+    /// Addresses take turns in groups, and `serial_number` selects the group of this one.
+    pub(super) fn new(now: Instant, serial_number: u32) -> Self {
+        Self { started: now, serial_number, round: 0, failures: 0, is_defending: false }
     }
 
     /// Whether the initial burst is over, and no retry is pending.
@@ -87,7 +93,8 @@ impl Schedule {
     /// All are sent during the initial burst, after a failure, and to defend the address. Otherwise they take turns, as
     /// with Go kube-vip.
     pub(super) fn select_frames<'a, T>(&self, forms: &'a [T]) -> &'a [T] {
-        if !self.is_periodic() || self.sends_request_and_reply {
+        let is_in_burst_or_retrying = !self.is_periodic();
+        if is_in_burst_or_retrying || self.is_defending {
             return forms;
         }
         let index = self.round % forms.len();
@@ -97,27 +104,26 @@ impl Schedule {
     /// Makes the next announcement send both forms of gratuitous ARP, request and reply, instead of alternating them.
     /// This defends the address against another host's claim.
     pub(super) fn defend(&mut self) {
-        self.sends_request_and_reply = true;
+        self.is_defending = true;
     }
 
     /// Records that the address was announced, and returns when to announce it again.
     ///
-    /// The announcement of a new address is repeated quickly at first, at the times in [`BURST`], and then at a fixed
-    /// period. Rounds missed by a suspended or busy host are skipped.
+    /// A new address is first announced in a burst of quick rounds, at the times in [`BURST`]. Rounds missed by a
+    /// suspended or busy host are skipped. After that, addresses take turns in groups, one group per interval.
     pub(super) fn record_success(&mut self, now: Instant, cadence: Cadence) -> Instant {
         // The link was down for a while, so restart the burst for the neighbours that missed it.
         let has_failed_repeatedly = self.failures > 1;
         if has_failed_repeatedly {
-            *self = Self::new(now, self.serial);
+            *self = Self::new(now, self.serial_number);
         }
         self.failures = 0;
-        // A defence of the address sends both kinds of gratuitous ARP, but only once.
-        self.sends_request_and_reply = false;
+        // A defence against another host's claim takes only one announcement.
+        self.is_defending = false;
 
         let is_burst_over = self.round >= BURST.len();
         if is_burst_over {
             self.round += 1;
-            // The period is one `interval` for each group of addresses, because the groups take turns.
             return now + cadence.period();
         }
 
@@ -128,15 +134,14 @@ impl Schedule {
             return (self.started + BURST[round]).max(earliest);
         }
 
-        // The burst ends here. To limit broadcasts, many addresses are divided into groups that take turns, so each
-        // group starts its periodic rounds in a different interval. The address's serial number selects its group.
+        // The burst ends here. Each group starts its periodic rounds in a different interval.
         self.round = BURST.len();
-        let group = self.serial % cadence.groups;
+        let group = self.serial_number % cadence.group_count;
         now + cadence.interval * (1 + group)
     }
 
-    /// Returns the next round of a new address's quick repetitions, as an index into [`BURST`]: the first that is due
-    /// after `earliest`. Returns `None` if the burst is over.
+    /// A new address is announced in a burst of quick rounds, at the times in [`BURST`]. Returns the index of the next
+    /// round that is due after `earliest`, or `None` if the burst is over.
     fn next_burst_round(&self, earliest: Instant, cadence: Cadence) -> Option<usize> {
         let last_round = BURST.len() - 1;
         let mut later_rounds = self.round + 1..=last_round;
@@ -144,9 +149,9 @@ impl Schedule {
             return Some(round);
         }
 
-        // Many addresses are announced in groups, and the wait for the other groups may outlast the burst. Its last
-        // round is then sent late rather than skipped, so that the address is repeated at least once.
-        let must_send_last_round = cadence.groups > 1 && self.round < last_round;
+        // With several groups of addresses, the wait for the other groups may outlast the burst. The last round is then
+        // sent late rather than skipped, so that the address is repeated at least once.
+        let must_send_last_round = cadence.group_count > 1 && self.round < last_round;
         must_send_last_round.then_some(last_round)
     }
 
@@ -162,7 +167,7 @@ mod tests {
     use super::*;
 
     const INTERVAL: Duration = Duration::from_secs(3);
-    const FEW: Cadence = Cadence { interval: INTERVAL, groups: 1 };
+    const FEW: Cadence = Cadence { interval: INTERVAL, group_count: 1 };
 
     fn rounds(pace: &mut Schedule, first: Instant, count: usize) -> Vec<u128> {
         let mut at = first;

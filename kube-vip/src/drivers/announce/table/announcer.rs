@@ -46,7 +46,7 @@ const SECOND_REALM: u16 = 2;
 /// Announces VIPs by writing host routes to a kernel routing table.
 pub struct TableAnnouncer {
     /// Dropping the sender makes the task remove its routes and exit.
-    desired: Option<watch::Sender<Routing>>,
+    routing_sender: Option<watch::Sender<Routing>>,
     error: watch::Receiver<Option<String>>,
     task: Option<JoinHandle<()>>,
 }
@@ -58,7 +58,7 @@ impl TableAnnouncer {
     pub fn new(table: RoutingTable, run_dir: &Path, instance: &str) -> Result<Self, NetlinkError> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Route, Link};
         let events = Events::open(&[Ipv4Route, Ipv6Route, Link, Ipv4Ifaddr], EVENT_BUFFER)?;
-        let (desired, desired_receiver) = watch::channel(Routing::default());
+        let (routing_sender, desired_receiver) = watch::channel(Routing::default());
         let (error_sender, error) = watch::channel(None);
 
         // The ledger is a file that lists the routes that this instance has added, also before a restart.
@@ -69,12 +69,13 @@ impl TableAnnouncer {
             // The option `cleans` asks to remove other programs' stale routes once, at startup.
             is_cleanup_pending: table.cleans,
             table,
-            // A realm is a route tag. Rewrites alternate between two, because the kernel reports only changed routes.
+            // A realm is a route tag. It alternates whenever all routes are written again, because the kernel tells
+            // routing daemons only of routes that have changed.
             realm: FIRST_REALM,
         };
 
         Ok(Self {
-            desired: Some(desired),
+            routing_sender: Some(routing_sender),
             error,
             task: Some(tokio::spawn(writer.run(desired_receiver, events, error_sender))),
         })
@@ -84,10 +85,13 @@ impl TableAnnouncer {
 impl Announcer for TableAnnouncer {
     /// Passes the desired routes to the writer task, and wakes it only if they have changed.
     fn apply(&mut self, desired: &Announcements) {
-        if let Some(sender) = &self.desired
+        if let Some(sender) = &self.routing_sender
             && let Some(new) = &desired.routing
         {
-            sender.send_if_modified(|old| std::mem::replace(old, new.clone()) != *new);
+            sender.send_if_modified(|current| {
+                let old = std::mem::replace(current, new.clone());
+                old != *new
+            });
         }
     }
 
@@ -95,17 +99,19 @@ impl Announcer for TableAnnouncer {
         self.error.borrow().clone()
     }
 
+    /// Whether the last update of the routing table has succeeded.
     fn is_heard(&self) -> bool {
         self.error.borrow().is_none()
     }
 
+    /// Closes the channel to the writer task, which makes that task withdraw the routes and exit.
     fn leave(&mut self, _keeps_data_plane: bool) {
-        self.desired = None;
+        self.routing_sender = None;
     }
 
     /// Makes the writer task remove its routes, by closing its channel, and waits until it has ended.
     fn stop(&mut self) -> BoxFuture<'_, ()> {
-        self.desired = None;
+        self.routing_sender = None;
         Box::pin(async {
             if let Some(task) = self.task.take() {
                 let _ = task.await;
@@ -260,8 +266,9 @@ impl Writer {
         self.stop_protecting_previous_agents_routes(wanted, is_grace_over);
         // If configured, leftover routes of other programs are removed too, but only once, after the grace period.
         // `take` clears the flag, and runs only once that period is over.
-        let removes_unrecorded = is_grace_over && std::mem::take(&mut self.is_cleanup_pending);
-        let stale = self.find_stale(present, wanted, removes_unrecorded);
+        let removes_foreign_leftovers =
+            is_grace_over && std::mem::take(&mut self.is_cleanup_pending);
+        let stale = self.find_stale(present, wanted, removes_foreign_leftovers);
 
         // The ledger is a file that lists our routes, for the cleanup after a crash. It must list each route before
         // that is added, and until it is removed.
@@ -270,8 +277,8 @@ impl Writer {
         let stale_keys = stale.iter().map(|route| route.key);
         self.ledger.set(remaining.iter().copied().chain(stale_keys).collect());
 
-        // For a rewrite, the caller has changed the realm, which is a route tag. The kernel then reports the route as
-        // changed, so that routing daemons see it again.
+        // Only a rewrite sets a realm, which is a route tag. The caller has changed it, so that the kernel reports each
+        // route as changed, and routing daemons see it again.
         let realm = rewrites_all.then_some(self.realm);
         errors.extend(add_routes(&requests, &missing, realm).await);
 

@@ -19,8 +19,12 @@ const BATCH_TIME: Duration = Duration::from_millis(20);
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static QUEUE: Mutex<Queue> =
-    Mutex::new(Queue { pending: Vec::new(), dropped: 0, has_thread: false, is_busy: false });
+static QUEUE: Mutex<Queue> = Mutex::new(Queue {
+    pending: Vec::new(),
+    dropped: 0,
+    has_thread: false,
+    has_unwritten_lines: false,
+});
 
 /// Signalled when there is something to write, and when all is written.
 static CHANGED: Condvar = Condvar::new();
@@ -30,7 +34,7 @@ struct Queue {
     dropped: u64,
     has_thread: bool,
     /// Lines are pending or being written.
-    is_busy: bool,
+    has_unwritten_lines: bool,
 }
 
 /// Queues a line and wakes the writer thread, which starts on first use. A full queue drops the line.
@@ -45,8 +49,8 @@ pub(super) fn submit(line: &str) {
     if !queue.has_thread {
         queue.has_thread = thread::Builder::new().name("access log".to_owned()).spawn(run).is_ok();
     }
-    if !queue.is_busy {
-        queue.is_busy = true;
+    if !queue.has_unwritten_lines {
+        queue.has_unwritten_lines = true;
         CHANGED.notify_all();
     }
 }
@@ -58,7 +62,9 @@ pub(crate) fn dropped_lines() -> u64 {
 
 /// Waits briefly until all lines are written. Blocks.
 pub(crate) fn flush_access_log() {
-    drop(CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.is_busy));
+    drop(
+        CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.has_unwritten_lines),
+    );
 }
 
 /// The access log's writer thread: waits for lines, writes them in batches, and warns once if any were lost.
@@ -78,7 +84,7 @@ fn run() {
 
 /// Waits for a first line, and then a little longer for more. Takes them all out of the queue.
 fn wait_for_batch() -> Vec<u8> {
-    let queue = CHANGED.wait_while(lock(&QUEUE), |queue| !queue.is_busy);
+    let queue = CHANGED.wait_while(lock(&QUEUE), |queue| !queue.has_unwritten_lines);
     drop(queue.unwrap_or_else(PoisonError::into_inner));
     thread::sleep(BATCH_TIME);
 
@@ -94,7 +100,7 @@ fn finish_batch(unwritten: &[u8]) -> u64 {
     queue.dropped += unwritten_lines as u64;
 
     if queue.pending.is_empty() {
-        queue.is_busy = false;
+        queue.has_unwritten_lines = false;
         CHANGED.notify_all();
     }
     queue.dropped

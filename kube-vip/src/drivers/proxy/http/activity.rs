@@ -131,7 +131,7 @@ impl State {
 
     /// Records that the client has sent bytes. If no request or upload was in progress, they begin a request: the phase
     /// then changes to `RequestHead`, and the result is true.
-    fn note_read(&mut self) -> bool {
+    fn note_read_and_detect_request(&mut self) -> bool {
         let begins_request =
             matches!(self.phase, Phase::New | Phase::BetweenRequests) && !self.upload.is_running;
         if begins_request {
@@ -159,12 +159,13 @@ pub(super) struct WatchedStream {
     stream: TcpStream,
     activity: Activity,
     /// The start of a request whose target was escaped, as far as hyper has not read it yet.
-    escaped_input: Bytes,
+    percent_encoded_input: Bytes,
 }
 
 impl WatchedStream {
+    /// Wraps a client's socket, so that its reads and writes are recorded in `activity`.
     pub(super) fn new(stream: TcpStream, activity: Activity) -> Self {
-        Self { stream, activity, escaped_input: Bytes::new() }
+        Self { stream, activity, percent_encoded_input: Bytes::new() }
     }
 }
 
@@ -187,27 +188,29 @@ impl AsyncRead for WatchedStream {
     /// Reads from the client, and records the progress for the timeouts.
     ///
     /// If the bytes begin a request whose target has characters that hyper refuses, they are replaced by a
-    /// percent-encoded copy. That copy may not fit into `buffer`, so it is kept in `escaped_input` and delivered first.
+    /// percent-encoded copy. That copy may not fit into `buffer`, so it is kept in `percent_encoded_input` and
+    /// delivered first.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.escaped_input.is_empty() {
+        if self.percent_encoded_input.is_empty() {
             let filled_before = buffer.filled().len();
             ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
 
             let input = &buffer.filled()[filled_before..];
-            let begins_request = !input.is_empty() && self.activity.state().note_read();
+            let begins_request =
+                !input.is_empty() && self.activity.state().note_read_and_detect_request();
             if begins_request && let Some(escaped) = target::escape(input) {
                 // Take the bytes back out of `buffer`; the escaped ones are delivered below.
-                self.escaped_input = escaped.into();
+                self.percent_encoded_input = escaped.into();
                 buffer.set_filled(filled_before);
             }
         }
 
-        let length = self.escaped_input.len().min(buffer.remaining());
-        buffer.put_slice(&self.escaped_input.split_to(length));
+        let length = self.percent_encoded_input.len().min(buffer.remaining());
+        buffer.put_slice(&self.percent_encoded_input.split_to(length));
         Poll::Ready(Ok(()))
     }
 }

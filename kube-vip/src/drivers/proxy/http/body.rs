@@ -110,8 +110,9 @@ pub(super) struct ResponseBody {
 impl ResponseBody {
     /// Wraps a response body, and marks the client's connection as being in its response phase.
     ///
-    /// The body keeps the access log `record` and the backend's connection and reserved place (`upstream`) until it is
-    /// dropped. `upstream` is `None` for the proxy's own responses and for tunnels.
+    /// The body keeps the access log `record` and `upstream` until it is dropped. `upstream` is the backend's
+    /// connection, with its reservation against the server's connection limit. It is `None` for the proxy's own
+    /// responses and for tunnels.
     pub(super) fn new(
         content: Content,
         activity: &Activity,

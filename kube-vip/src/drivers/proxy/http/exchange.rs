@@ -90,6 +90,8 @@ impl SendFailure {
         Self::after_sending(ProxyError::Unreachable(End::ConnectTimeout))
     }
 
+    /// Whether the server's TCP stack has not acknowledged the request in time. The connection was established, so
+    /// nothing else is reported as `Unreachable`.
     fn is_ack_timeout(&self) -> bool {
         matches!(self.error, ProxyError::Unreachable(_))
     }
@@ -98,7 +100,8 @@ impl SendFailure {
 impl ProxyError {
     /// Returns the status of the error page that the client gets.
     ///
-    /// The two HTTP modes differ for an unreachable backend: `type: http` (`Gateway`) sends 502, and `mode: http` 503.
+    /// For an unreachable backend, the status depends on how the proxy works. As a gateway, which addresses each
+    /// request to a backend's URL, it sends 502. If it passes requests on as they are, it sends 503.
     fn status(&self, mode: Mode) -> StatusCode {
         match self {
             Self::Unreachable(_) if mode == Mode::Gateway => StatusCode::BAD_GATEWAY,
@@ -152,7 +155,8 @@ impl Exchange {
         }
     }
 
-    /// What the last response has turned the connection into.
+    /// Takes the tunnel that the last response has opened, for a CONNECT or a protocol upgrade. Returns `None` if it
+    /// has opened none.
     pub(super) fn take_tunnel(&self) -> Option<Box<Tunnel>> {
         lock(&self.tunnel).take()
     }
@@ -238,8 +242,8 @@ impl Exchange {
     /// Validates, rewrites and forwards a request, and returns the backend's response. In gateway mode, which addresses
     /// each request to a backend's URL, the proxy itself answers a request whose `Max-Forwards` has run out.
     ///
-    /// `record_slot` must hold the request's access log record. On success, the response or its tunnel takes that out.
-    /// On failure it stays, for the caller's error page.
+    /// `record_slot` must hold the request's access log record. On success, the record moves into the response or its
+    /// tunnel. On failure it stays in the slot, for the caller's error page.
     async fn answer(
         &self,
         mut request: Request<Incoming>,
@@ -288,19 +292,20 @@ impl Exchange {
             return Ok(self.open_tunnel(response, client_upgrade, reservation, record_slot.take()));
         }
 
-        // The body keeps the record, the backend's connection and the reserved place on the server until it ends.
-        // `Left` marks a backend's body, as opposed to one that the proxy has made.
+        // The body keeps the record and the connection until it ends. It also keeps the reservation, which counts
+        // against the server's connection limit.
         let record = record_slot.take();
         let upstream = Some((connection, reservation));
         let (head, body) = response.into_parts();
-        let body = ResponseBody::new(Content::Left(body), &self.activity, record, upstream);
+        let backend_content = Content::Left(body);
+        let body = ResponseBody::new(backend_content, &self.activity, record, upstream);
         Ok(Response::from_parts(head, body))
     }
 
     /// Prepares the tunnel that a backend's `response` opens, and returns that response for the client.
     ///
     /// The tunnel waits in `self.tunnel` until hyper has sent the response. It keeps the access log `record` and the
-    /// reserved place on the server until it ends.
+    /// `reservation`, which counts against the server's connection limit, until it ends.
     fn open_tunnel(
         &self,
         mut response: Response<Incoming>,
@@ -311,7 +316,8 @@ impl Exchange {
         // A response that opens a tunnel must not have this header (RFC 9110 §8.6), and hyper enforces that.
         response.headers_mut().remove(header::CONTENT_LENGTH);
 
-        // The caller always passes a record, even if access logging is off.
+        // `record` is an `Option` only because the caller takes it out of a slot. It is always `Some`, even if access
+        // logging is off.
         if let Some(record) = record {
             let server = hyper::upgrade::on(&mut response);
             let activity = self.activity.clone();
@@ -319,9 +325,13 @@ impl Exchange {
             *lock(&self.tunnel) = Some(Box::new(tunnel));
         }
 
-        // The response's own body holds neither the record nor the backend's connection. `Left` marks a body that comes
-        // from a backend.
-        response.map(|body| ResponseBody::new(Content::Left(body), &self.activity, None, None))
+        // The tunnel has the record and the connection, so the response's own body gets neither.
+        let no_record = None;
+        let no_connection = None;
+        response.map(|body| {
+            let backend_content = Content::Left(body);
+            ResponseBody::new(backend_content, &self.activity, no_record, no_connection)
+        })
     }
 
     /// Adapts a request's headers for the backend. `protocol` is the upgrade that it asks for, if any.

@@ -44,8 +44,9 @@ struct Queue {
 pub(super) struct PendingRequest(Interim);
 
 impl Drop for PendingRequest {
+    /// Stops queueing interim (1xx) responses for this request.
     fn drop(&mut self) {
-        // Only responses to the current request are queued, so a new id shuts out late responses to this one.
+        // A response is queued only while its request's id is the current one.
         self.0.queue().current_request_id += 1;
     }
 }

@@ -25,7 +25,7 @@ pub(in crate::drivers::proxy) struct Server {
     /// A connection attempt has timed out, and none has succeeded since.
     is_unresponsive: AtomicBool,
     /// Each connection holds a receiver, and ends at a message.
-    revocation: watch::Sender<()>,
+    end_connections_signal: watch::Sender<()>,
 }
 
 pub(super) struct Backend {
@@ -42,7 +42,7 @@ pub(super) struct Backend {
     pub(super) is_revoked: bool,
     pub(super) draining_since: Option<Instant>,
     /// For smooth weighted round robin.
-    credit: i64,
+    round_robin_credit: i64,
 }
 
 impl Server {
@@ -75,9 +75,9 @@ impl Server {
     /// Returns a future that completes at the server's next revocation, which orders its open connections to end. It
     /// never completes if the server is dropped without one.
     pub(in crate::drivers::proxy) fn revoked(&self) -> impl Future<Output = ()> + use<> {
-        let mut revocation = self.revocation.subscribe();
+        let mut end_connections_signal = self.end_connections_signal.subscribe();
         async move {
-            if revocation.changed().await.is_err() {
+            if end_connections_signal.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
@@ -89,7 +89,7 @@ impl Backend {
     /// is 0, so it gets no connections yet.
     pub(super) fn new(target: HttpBackend, trust: Option<Trust>) -> Self {
         let address = target.address;
-        // Binding normally succeeds only for this host's own addresses.
+        // Binding succeeds only for this host's own addresses, unless `ip_nonlocal_bind` is set.
         let is_local = UdpSocket::bind((address.ip(), 0)).is_ok();
         let server = Server {
             target,
@@ -97,7 +97,7 @@ impl Backend {
             is_local,
             open_connections: AtomicU32::new(0),
             is_unresponsive: AtomicBool::new(false),
-            revocation: watch::Sender::new(()),
+            end_connections_signal: watch::Sender::new(()),
         };
 
         Self {
@@ -105,11 +105,14 @@ impl Backend {
             id: (address.ip(), address.port()),
             weight: 0,
             max_connections: None,
+            // Whether clients with session affinity still get it while its weight is 0.
             keeps_clients: false,
+            // Whether it awaits its first health check.
             is_pending: false,
+            // Whether its connections are being ended.
             is_revoked: false,
             draining_since: None,
-            credit: 0,
+            round_robin_credit: 0,
         }
     }
 
@@ -130,13 +133,14 @@ impl Backend {
         // Credit that was earned with the old weight could make one backend win many times in a row.
         if self.weight != weight {
             self.weight = weight;
-            self.credit = 0;
+            self.round_robin_credit = 0;
         }
     }
 
-    pub(super) fn revoke(&mut self) {
+    /// Orders all open connections to this backend to end. Each of them waits for the signal that this sends.
+    pub(super) fn end_connections(&mut self) {
         self.is_revoked = true;
-        self.server.revocation.send_replace(());
+        self.server.end_connections_signal.send_replace(());
     }
 
     /// Open connections per unit of weight, in fixed point.
@@ -147,8 +151,9 @@ impl Backend {
     /// The backend's score for a client in weighted rendezvous hashing. The backend with the lowest score wins, so
     /// every host gives a client the same one.
     fn rendezvous_score(&self, client: IpAddr) -> u64 {
+        let backend_id = SocketAddr::from(self.id);
         // `plan::seed` is a hash function that gives the same result on all hosts.
-        let hash = plan::seed(format!("{client} {}", SocketAddr::from(self.id)).as_bytes());
+        let hash = plan::seed(format!("{client} {backend_id}").as_bytes());
         let uniform = hash as f64 / u64::MAX as f64;
         // With -ln(uniform) / weight, each backend wins in proportion to its weight.
         let score = uniform.ln().abs() / f64::from(self.weight);
@@ -194,12 +199,12 @@ pub(super) fn choose<'a>(
 fn round_robin(mut candidates: Vec<&mut Backend>) -> Option<&mut Backend> {
     let mut total_weight = 0;
     for backend in &mut candidates {
-        backend.credit += i64::from(backend.weight);
+        backend.round_robin_credit += i64::from(backend.weight);
         total_weight += i64::from(backend.weight);
     }
 
     // Unlike `max_by_key`, `min_by_key` returns the first of several equals.
-    let chosen = candidates.into_iter().min_by_key(|backend| -backend.credit)?;
-    chosen.credit -= total_weight;
+    let chosen = candidates.into_iter().min_by_key(|backend| -backend.round_robin_credit)?;
+    chosen.round_robin_credit -= total_weight;
     Some(chosen)
 }

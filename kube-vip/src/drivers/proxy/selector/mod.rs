@@ -106,15 +106,15 @@ impl Selector {
         // The lock must be released before the wait.
         let (receiver, queue_timeout) = {
             let mut state = lock(&self.state);
-            // `awaited` is the one server that the client must wait for, if it cannot take any other.
-            let awaited = match state.choose(client, avoided) {
+            // `required_server` is the one server that the client must wait for, if it cannot take any other.
+            let required_server = match state.choose(client, avoided) {
                 Choice::Server(server) => return Ok(self.reservation(server)),
                 Choice::NoServer => return Err(End::NoServer),
-                Choice::Full { awaited } => awaited,
+                Choice::Full { required_server } => required_server,
             };
 
             let (sender, receiver) = oneshot::channel();
-            state.enqueue(Waiter { client, avoided: avoided.to_vec(), awaited, sender });
+            state.enqueue(Waiter { client, avoided: avoided.to_vec(), required_server, sender });
             (receiver, state.settings.queue_timeout())
         };
 
@@ -244,7 +244,7 @@ impl Selector {
             backend.is_pending = server_state.is_pending;
             if server_state.is_revoked {
                 // End its open connections.
-                backend.revoke();
+                backend.end_connections();
             }
         }
 
@@ -254,16 +254,19 @@ impl Selector {
     }
 }
 
-/// Adds a backend for each server that another selector lists in `verdicts`, but that is not among `backends`. It gets
-/// the same TLS trust settings as the existing ones.
-fn add_missing_backends(backends: &mut Vec<Backend>, verdicts: &BTreeMap<SocketAddr, Verdict>) {
+/// Adds to `backends` each server that is only in `server_states`, which the agent that replaces this one has exported.
+/// It gets the same TLS trust settings as the existing ones, and no weight until the caller sets one.
+fn add_missing_backends(
+    backends: &mut Vec<Backend>,
+    server_states: &BTreeMap<SocketAddr, Verdict>,
+) {
     let trust = backends.first().and_then(|backend| backend.server.trust.clone());
-    for (&address, verdict) in verdicts {
+    for (&address, server_state) in server_states {
         if backends.iter().any(|backend| backend.address() == address) {
             continue;
         }
 
-        let Verdict { authority, prefix, tls, .. } = verdict.clone();
+        let Verdict { authority, prefix, tls, .. } = server_state.clone();
         let target = HttpBackend { address, authority, tls, prefix, weight: 0 };
         backends.push(Backend::new(target, trust.clone()));
     }

@@ -31,9 +31,9 @@ pub(super) struct State {
 pub(super) enum Choice {
     /// It already counts the connection.
     Server(Arc<Server>),
-    /// There is no room yet, on the `awaited` server if the client belongs to one.
+    /// There is no room yet, on the `required_server` server if the client belongs to one.
     Full {
-        awaited: Option<SocketAddr>,
+        required_server: Option<SocketAddr>,
     },
     NoServer,
 }
@@ -42,18 +42,20 @@ pub(super) struct Waiter {
     pub(super) client: IpAddr,
     pub(super) avoided: Vec<Arc<Server>>,
     /// As in [`Choice::Full`].
-    pub(super) awaited: Option<SocketAddr>,
+    pub(super) required_server: Option<SocketAddr>,
     pub(super) sender: oneshot::Sender<ServerReservation>,
 }
 
 impl Waiter {
+    /// Whether the queued client would take any server: it neither requires a particular one, nor avoids any that have
+    /// failed.
     fn takes_any_server(&self) -> bool {
-        self.awaited.is_none() && self.avoided.is_empty()
+        self.required_server.is_none() && self.avoided.is_empty()
     }
 
     /// Whether the client waits for one particular server, which is not `server`.
     fn awaits_other_than(&self, server: &Server) -> bool {
-        self.awaited.is_some_and(|awaited| awaited != server.target.address)
+        self.required_server.is_some_and(|required_server| required_server != server.target.address)
     }
 
     fn has_stopped_waiting(&self) -> bool {
@@ -181,7 +183,7 @@ impl State {
         let Some(limit) = self.settings.drain_timeout else { return };
         for backend in &mut self.backends {
             if backend.draining_since.is_some_and(|since| now >= since + limit) {
-                backend.revoke();
+                backend.end_connections();
             }
         }
     }
@@ -211,10 +213,10 @@ impl State {
             chosen
         } else {
             // All candidates are at their limit, or a backend still awaits its first health check.
-            return Choice::Full { awaited: None };
+            return Choice::Full { required_server: None };
         };
         if !backend.has_room() {
-            return Choice::Full { awaited: Some(backend.address()) };
+            return Choice::Full { required_server: Some(backend.address()) };
         }
 
         self.last_server = Some(backend.id);
@@ -270,7 +272,7 @@ impl State {
     ///
     /// `freed` is the server that has room for one more connection. With `None`, any server may have room.
     pub(super) fn take_served(&mut self, freed: Option<&Server>) -> Vec<(Waiter, Arc<Server>)> {
-        let has_room_for_only_one = freed.is_some();
+        let was_only_one_slot_freed = freed.is_some();
         let mut served = Vec::new();
         let mut index = 0;
 
@@ -289,17 +291,18 @@ impl State {
             match self.choose(waiter.client, &waiter.avoided) {
                 Choice::Server(server) => {
                     served.push((waiter, server));
-                    if has_room_for_only_one {
+                    if was_only_one_slot_freed {
                         break;
                     }
                 }
-                Choice::Full { awaited } => {
-                    waiter.awaited = awaited;
-                    // If a waiter that takes any server finds no room, those behind it will find none either.
+                Choice::Full { required_server } => {
+                    waiter.required_server = required_server;
+                    // If a waiter that takes any server finds no room, the one freed slot is gone, and those behind it
+                    // will find none either.
                     let are_all_servers_full = waiter.takes_any_server();
                     self.queue.insert(index, waiter);
                     index += 1;
-                    if has_room_for_only_one && are_all_servers_full {
+                    if was_only_one_slot_freed && are_all_servers_full {
                         break;
                     }
                 }
@@ -308,7 +311,7 @@ impl State {
                     self.queue.insert(index, waiter);
                     index += 1;
                 }
-                // Dropping a waiter that awaits or avoids particular servers fails its request.
+                // This waiter requires a particular server, or avoids failed ones. Dropping it fails its request.
                 Choice::NoServer => drop(waiter),
             }
         }
@@ -344,7 +347,8 @@ fn update_backend(backend: &mut Backend, upstream: &Upstream, settings: &Setting
     let fails_health_check = upstream.excluded;
     let is_drained = upstream.backend.weight == 0;
 
-    backend.set_weight(upstream.share());
+    let effective_weight = upstream.share();
+    backend.set_weight(effective_weight);
     backend.max_connections =
         own_options.and_then(|own| own.max_connections).or(options.proxy.max_connections);
     backend.keeps_clients = own_options.is_some_and(|own| own.keeps_clients) && !fails_health_check;
@@ -360,9 +364,10 @@ fn update_backend(backend: &mut Backend, upstream: &Upstream, settings: &Setting
 
     let is_backup = own_options.is_some_and(|own| own.backup_rank.is_some());
     let closes_as_failed = options.closes_failed && fails_health_check;
+    // The plan sets the weight of a backup to 0 while it is not needed.
     let closes_as_unused_backup = options.closes_backups && is_backup && is_drained;
     if closes_as_failed || closes_as_unused_backup {
-        backend.revoke();
+        backend.end_connections();
     } else {
         backend.is_revoked = false;
     }

@@ -98,8 +98,9 @@ impl Relay {
     fn poll_copy(&mut self, context: &mut Context<'_>) -> Poll<End> {
         let Self { client, server, to_server, to_client, .. } = self;
 
-        // A direction fails only if its sender has failed, since a failed write merely closes it. It gets the opposite
-        // direction too, because a write there may have consumed the sender's reset.
+        // An error means that the sending side has failed. A failed write is no error, and only closes that direction.
+        //
+        // Each call is also passed the opposite direction, whose write may have been the one to see the sender's reset.
         if let Poll::Ready(Err(_)) = to_server.poll_copy(context, client, server, to_client) {
             return Poll::Ready(End::ClientReset);
         }

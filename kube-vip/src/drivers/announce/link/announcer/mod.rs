@@ -105,7 +105,8 @@ impl LinkAnnouncer {
         self.shared.lock().transmitter.frame_counts.clone().unwrap_or_default()
     }
 
-    /// Turns [`sent`](Self::sent) off, because it remembers every VIP that was ever announced.
+    /// Turns off the frame counters that [`sent`](Self::sent) returns. They would keep an entry in memory for every VIP
+    /// that was ever announced.
     pub(crate) fn without_counts(self) -> Self {
         self.shared.lock().transmitter.frame_counts = None;
         self
@@ -128,8 +129,10 @@ impl Announcer for LinkAnnouncer {
         self.shared.changed.notify_one();
     }
 
+    /// Stops all announcements, by replacing them with an empty set.
     fn stop(&mut self) -> BoxFuture<'_, ()> {
-        self.announce(&CowSet::new(), MAX_INTERVAL);
+        let unused_interval = MAX_INTERVAL;
+        self.announce(&CowSet::new(), unused_interval);
         Box::pin(async {})
     }
 }
@@ -203,6 +206,7 @@ impl State {
     fn schedule_new(&mut self, announcement: &Announcement, now: Instant) {
         self.queue.insert((now, announcement.clone()));
 
+        // This number only spreads the addresses over groups that are announced in turn, so it need not be unique.
         let serial_number = self.scheduled.len() as u32;
         let schedule = Schedule::new(now, serial_number);
         self.scheduled.insert(announcement.clone(), Scheduled { schedule, due: now });
