@@ -12,8 +12,8 @@ pub(crate) fn floor(time: Instant) -> Instant {
 
 /// The spacing of the time grid to which work with this `period` is aligned.
 ///
-/// Frequent work runs with a heartbeat, every 200 ms. Work that repeats after a second or more is aligned to a
-/// one-second grid, so that all of it shares one wakeup.
+/// Frequent work is aligned to the heartbeat, [`BEAT`] (200 ms). Work that repeats after a second or more is aligned to
+/// [`ROUND`] (1 s), so that all of it shares one wakeup.
 fn grid_spacing(period: Duration) -> Duration {
     if period < ROUND { BEAT } else { ROUND }
 }
@@ -22,6 +22,8 @@ fn round_down(time: Instant, step: Duration) -> Instant {
     cadence::round_down(time.into_std(), step).into()
 }
 
+/// Rounds `time` to the nearest multiple of [`BEAT`] (200 ms) on the time grid that all periodic work shares, to save
+/// wakeups.
 pub(crate) fn nearest(time: Instant) -> Instant {
     floor(time + BEAT / 2)
 }
@@ -32,10 +34,12 @@ pub(crate) fn nearest(time: Instant) -> Instant {
 /// The result is at most 100 ms late. For work that is not on the grid yet, it may be early by up to the grid's
 /// spacing, which is at most a second.
 pub(crate) fn after(time: Instant, period: Duration) -> Instant {
+    // Add 100 ms, so that a time just before a grid point is not rounded down by a whole step.
     round_down(time + period + BEAT / 2, grid_spacing(period))
 }
 
-/// Sleeps until [`after`].
+/// Sleeps for about `period`. The end is moved onto the time grid that all periodic work shares, to save wakeups. See
+/// [`after`].
 pub(crate) fn sleep(period: Duration) -> Sleep {
     sleep_until(after(Instant::now(), period))
 }

@@ -13,7 +13,8 @@ pub(crate) fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (result, of_thread().saturating_sub(before))
 }
 
-/// The CPU time of all threads so far, for work that tasks share.
+/// Returns the CPU time that all threads of this process have used so far. Use it to measure work that is spread over
+/// several tasks or threads.
 pub(crate) fn of_process() -> Duration {
     ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
 }

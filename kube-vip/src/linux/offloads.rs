@@ -31,10 +31,11 @@ pub(crate) fn with_lower_devices(device: &str) -> Vec<String> {
     devices
 }
 
-/// Whether an XDP program would turn off the hypervisor's offloads for all that the device receives. `ethtool -k` does
-/// not show that (Linux `drivers/net/virtio_net.c`, `virtnet_clear_guest_offloads`).
+/// Whether attaching an XDP program would cost `device` its virtio receive offloads, for all of its traffic. `ethtool
+/// -k` does not show that loss (Linux `drivers/net/virtio_net.c`, `virtnet_clear_guest_offloads`).
 pub(crate) fn are_lost_under_xdp(device: &str) -> bool {
-    with_lower_devices(device).iter().any(|name| has_virtio_receive_offloads(name))
+    let device_and_those_below = with_lower_devices(device);
+    device_and_those_below.iter().any(|name| has_virtio_receive_offloads(name))
 }
 
 /// Whether an interface is a virtio device that has negotiated receive offloads with its hypervisor. It is assumed to
@@ -140,8 +141,8 @@ fn ethtool(device: &str, command: &[u32], reply_words: usize) -> io::Result<Vec<
         *character = libc::c_char::from_ne_bytes([byte]);
     }
 
-    // SAFETY: the request and its words outlive the call. Each command above leaves room for its whole result, since
-    // the number of features is a constant of the kernel.
+    // SAFETY: the request and its words outlive the call. Every caller in this module passes enough `reply_words` for
+    // the kernel's whole reply. They size it by the kernel's number of offload features, which is constant.
     if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } < 0 {
         return Err(io::Error::last_os_error());
     }

@@ -11,7 +11,7 @@ use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, T
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::poll::poll;
+use super::poll::poll as register_with_runtime;
 
 /// A sink for Ethernet frames.
 pub trait Wire: Send {
@@ -21,7 +21,7 @@ pub trait Wire: Send {
 
 /// Classic BPF (`include/uapi/linux/bpf_common.h`): passes ARP, and neighbour discovery without extension
 /// headers, as RFC 4861 senders write them.
-const CLAIMS: [SockFilter; 10] = {
+const ARP_AND_ND_FILTER: [SockFilter; 10] = {
     const HALF: u16 = 0x28; // BPF_LD | BPF_H | BPF_ABS
     const BYTE: u16 = 0x30; // BPF_LD | BPF_B | BPF_ABS
     const IS: u16 = 0x15; // BPF_JMP | BPF_JEQ | BPF_K
@@ -69,10 +69,11 @@ impl PacketSocket {
         Socket::new(Domain::PACKET, Type::RAW, Some(everything)).map(Self)
     }
 
-    /// Opens a socket that receives only ARP, and neighbour solicitations and advertisements.
+    /// Opens a socket that receives only the frames with which a host can claim an address: ARP, and neighbour
+    /// solicitations and advertisements.
     pub fn open_for_claims() -> io::Result<Self> {
         let socket = Self::open_listening()?;
-        socket.0.attach_filter(&CLAIMS)?;
+        socket.0.attach_filter(&ARP_AND_ND_FILTER)?;
         Ok(socket)
     }
 
@@ -119,7 +120,7 @@ pub(crate) struct AsyncPacketSocket(AsyncFd<Socket>);
 impl AsyncPacketSocket {
     pub(crate) fn new(socket: PacketSocket) -> io::Result<Self> {
         socket.0.set_nonblocking(true)?;
-        poll(socket.0).map(Self)
+        register_with_runtime(socket.0).map(Self)
     }
 
     /// Sends one frame without blocking.

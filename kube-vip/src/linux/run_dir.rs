@@ -86,8 +86,10 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Whether a file is locked by a process that cannot be an agent: one that is not root, or that exited after passing
-/// on its descriptor. `/proc/locks` lists only processes in this PID namespace (`proc_locks(5)`).
+/// Whether a file is locked, but only by processes that cannot be an agent.
+///
+/// An agent runs as root. A process that has exited after passing on its descriptor has no `/proc` entry, and so does
+/// not count as root. Holders outside this PID namespace are not seen at all (`proc_locks(5)`).
 pub(crate) fn is_held_by_others(file: &File) -> bool {
     let Ok(metadata) = file.metadata() else { return false };
     let pids = holders(&metadata);

@@ -45,12 +45,13 @@ pub(crate) fn exposure(path: &Path) -> Option<String> {
     ))
 }
 
-/// Whether users other than root have a permission, given as its bit for "others".
-fn others_may(path: &Path, permission: u32) -> bool {
+/// Whether users other than root have a permission on `path`. `others_bit` is the mode bit that grants it to "others",
+/// such as `0o4` for reading.
+fn others_may(path: &Path, others_bit: u32) -> bool {
     let Ok(metadata) = fs::metadata(path) else { return false };
-    // Assume that only root is in group 0.
-    let group = if metadata.gid() == 0 { 0 } else { permission << 3 };
-    metadata.mode() & (permission | group) != 0
+    // The group's bit is three places higher. It does not count for group 0, which is assumed to contain only root.
+    let group_bit = if metadata.gid() == 0 { 0 } else { others_bit << 3 };
+    metadata.mode() & (others_bit | group_bit) != 0
 }
 
 #[cfg(test)]

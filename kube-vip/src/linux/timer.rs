@@ -8,7 +8,7 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
 
-use super::poll::poll;
+use super::poll::poll as register_with_runtime;
 
 /// Falls back to Tokio's timer if the kernel's is not available.
 pub(crate) struct Timer {
@@ -48,7 +48,7 @@ impl KernelTimer {
     fn open() -> io::Result<Self> {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
         let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, flags)?;
-        let expiry = poll(timer.as_fd().try_clone_to_owned()?)?;
+        let expiry = register_with_runtime(timer.as_fd().try_clone_to_owned()?)?;
         Ok(Self { timer, expiry, armed: None })
     }
 

@@ -119,6 +119,7 @@ fn read_roots(path: &Path) -> Result<RootCertStore, String> {
 struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
 impl ServerCertVerifier for AcceptAnyCertificate {
+    /// Accepts any certificate. This verifier is used only if verification is turned off (`Trust::Anybody`).
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -130,6 +131,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
         Ok(ServerCertVerified::assertion())
     }
 
+    /// Accepts any signature. The certificate is not verified, so a signature by its key would prove nothing.
     fn verify_tls12_signature(
         &self,
         _: &[u8],
@@ -139,6 +141,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
         Ok(HandshakeSignatureValid::assertion())
     }
 
+    /// Accepts any signature, for the same reason as with TLS 1.2.
     fn verify_tls13_signature(
         &self,
         _: &[u8],
@@ -148,9 +151,12 @@ impl ServerCertVerifier for AcceptAnyCertificate {
         Ok(HandshakeSignatureValid::assertion())
     }
 
+    /// Offers the crypto provider's signature schemes, and also P-521, which some servers use. The provider need not
+    /// support that, because this verifier checks no signatures.
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let usual = self.0.signature_verification_algorithms.supported_schemes();
-        [&usual[..], &[SignatureScheme::ECDSA_NISTP521_SHA512]].concat()
+        let Self(provider) = self;
+        let provider_schemes = provider.signature_verification_algorithms.supported_schemes();
+        [&provider_schemes[..], &[SignatureScheme::ECDSA_NISTP521_SHA512]].concat()
     }
 }
 

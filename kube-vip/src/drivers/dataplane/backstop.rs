@@ -18,9 +18,11 @@ pub(super) struct BackupFence {
 }
 
 impl BackupFence {
-    /// Opens nftables rules as a backup for `fence`, which keeps this host from answering for VIPs that it does not
-    /// own. The rules outlast a killed agent, whereas unpinned eBPF programs do not. Warns and returns `None` on
-    /// failure.
+    /// Sets up nftables rules that keep this host from answering for VIPs that it does not own, and registers them as a
+    /// backup with `fence`.
+    ///
+    /// The eBPF programs do the same, but vanish with a killed agent if they are not pinned. Warns and returns `None`
+    /// on failure.
     pub(super) fn open(instance: &str, fence: &Fence) -> Option<Self> {
         let rules = NftFence::open(instance)
             .inspect_err(|error| warn!(%error, "{NO_FENCE_WARNING}"))
@@ -37,12 +39,14 @@ impl BackupFence {
         let spec = FenceSpec {
             interfaces: interfaces.collect(),
             vips: fence.granted(),
-            // The rules apply for this long after their last write. By then, the kernel has removed the addresses.
+            // The rules apply for this long after their last write. The VIP addresses have a shorter lifetime, so the
+            // kernel has removed them by then.
             lifetime: Some(Duration::from_secs(EXPIRY.into())),
             // These rules filter ARP and ICMP. WireGuard tunnels have rules of their own.
             tunnels: false,
         };
 
+        // This writes all of `spec`, and waits for the kernel.
         if let Err(error) = self.rules.set_vips(spec)
             && !self.has_warned
         {

@@ -19,7 +19,7 @@ use super::ebpf::counters::TrafficReader;
 use super::ebpf::flow_tables::ConnectionCounter;
 use super::ebpf::interfaces::{AttachContext, Interfaces};
 use super::ebpf::ipv6::{Loaded, Loading};
-use super::ebpf::kernel::{Kernel, clear, publish_xdp_program};
+use super::ebpf::kernel::{Kernel, clear as remove_filters_and_pins, publish_xdp_program};
 use super::ebpf::object::Hook;
 use super::ebpf::pins::Pins;
 use super::ebpf::preload::PreloadedPrograms;
@@ -174,8 +174,10 @@ impl Driver {
         }
     }
 
-    /// In nftables mode, immediately stops this host from answering ARP and NDP for `vips`, because a killed agent may
-    /// have left their addresses configured. `interfaces` maps names to indices.
+    /// Installs nftables rules that immediately stop this host from answering ARP and NDP for `vips`, because a killed
+    /// agent may have left their addresses configured. `interfaces` maps names to indices.
+    ///
+    /// Does nothing unless the data plane uses nftables instead of eBPF.
     ///
     /// # Errors
     ///
@@ -295,9 +297,9 @@ impl Driver {
         self.kernel.as_ref().is_some_and(|kernel| kernel.started_empty)
     }
 
-    /// Whether IPv6 is needed and the programs lack it.
-    pub fn lacks(&self, ipv6: bool) -> bool {
-        ipv6 && self.lacks_ipv6()
+    /// Whether the loaded eBPF programs lack IPv6 support, although the caller `needs_ipv6`.
+    pub fn lacks(&self, needs_ipv6: bool) -> bool {
+        needs_ipv6 && self.lacks_ipv6()
     }
 
     /// Starts reloading the programs in the background with the same maps, adding IPv6 support if `ipv6` is true. The
@@ -328,10 +330,11 @@ impl Driver {
         maps.handshakes = Arc::clone(&kernel.object.maps.handshakes);
 
         // Each of these handles is given out only once, and its user keeps the old one. So drop the duplicates.
-        // `travels` has the maps for flow replication.
         maps.events = None;
+        // The maps for flow replication.
         maps.travels = None;
         maps.clock = None;
+        // Two handles to the flow maps: one for tracking next hops, and one for session affinity.
         maps.records = [None, None];
 
         kernel.object = *object;
@@ -345,7 +348,8 @@ impl Driver {
         self.fence.clone()
     }
 
-    /// Takes the writer of `CLOCK`. Later calls return a no-op writer.
+    /// Takes the writer of the eBPF map `CLOCK`, from which the programs read the time. Only the first call gets it:
+    /// later calls return a writer that does nothing.
     pub fn clock_writer(&mut self) -> ClockWriter {
         ClockWriter::new(self.kernel.as_mut().and_then(|kernel| kernel.object.maps.clock.take()))
     }
@@ -355,9 +359,10 @@ impl Driver {
         self.kernel.as_mut()?.object.maps.events.take()
     }
 
-    /// Takes the flow maps, for tracking the next hops of clients; `None` if they were already taken.
+    /// Takes a handle to the eBPF flow maps, for tracking the next hops of clients. Returns `None` without eBPF, or if
+    /// it was already taken.
     pub fn records(&mut self) -> Option<Records> {
-        let [for_next_hops, _] = &mut self.kernel.as_mut()?.object.maps.records;
+        let [for_next_hops, _for_affinity] = &mut self.kernel.as_mut()?.object.maps.records;
         for_next_hops.take()
     }
 
@@ -366,15 +371,16 @@ impl Driver {
     pub fn sessions(&mut self) -> Option<Sessions> {
         let kernel = self.kernel.as_mut()?;
         let sessions = kernel.map_sync.sessions();
-        let [_, for_affinity] = &mut kernel.object.maps.records;
+        // `records` has one handle to the flow maps for each of two users, and each can be taken once.
+        let [_for_next_hops, for_affinity] = &mut kernel.object.maps.records;
         if let Some(flow_maps) = for_affinity.take() {
             sessions.set_flow_maps(flow_maps);
         }
         Some(sessions)
     }
 
-    /// Takes the map handles with which flows are replicated, and so "travel" to other hosts. Returns `None` without
-    /// eBPF, or if they were already taken.
+    /// Takes the eBPF map handles that flow replication needs. Returns `None` without eBPF, or if they were already
+    /// taken.
     pub fn travels(&mut self) -> Option<ReplicationMaps> {
         let kernel = self.kernel.as_mut()?;
         let mut replication_maps = kernel.object.maps.travels.take()?;
@@ -447,7 +453,7 @@ impl Driver {
     fn install_reset_rules_if_needed(&mut self, view: &View) {
         if self.resets.is_none() && view.drops_input() && !view.config.remote_peers.is_empty() {
             self.resets = ResetRules::open(&view.config.instance);
-            // Opening writes nothing. The repair finds the rules missing, and writes them.
+            // Opening writes nothing. This call restores all missing nftables rules, and so writes these too.
             self.repair_deliveries();
         }
     }
@@ -493,9 +499,10 @@ impl Driver {
         leases: Vec<LeaseAssignment>,
         desired: &DataPlane,
     ) -> Result<(), FenceError> {
-        for (index, vip, grant) in leases {
+        for (lease_index, vip, grant) in leases {
             if let Some(grant) = grant {
-                self.fence.take_up(&vip, index, grant.epoch)?;
+                // This writes the latest deadline that the election has passed to the fence.
+                self.fence.take_up(&vip, lease_index, grant.epoch)?;
             }
         }
 
@@ -505,9 +512,10 @@ impl Driver {
         Ok(())
     }
 
-    /// Removes a previous agent's nftables rules, and sets up nftables as a backup fence if the programs need one. The
-    /// fence keeps this host from answering for VIPs that it does not own. Only the first call has an effect, and it
-    /// must follow the attachment of the programs.
+    /// Removes a previous agent's nftables rules. If the eBPF programs are not pinned, it then sets up backup rules
+    /// that keep this host from answering for VIPs that it does not own.
+    ///
+    /// Only the first call has an effect, and it must follow the attachment of the programs.
     fn replace_leftover_rules(&mut self) {
         let Some(instance) = self.instance_to_clean_up.take() else { return };
         if let Err(error) = nftables::remove_leftovers(&instance) {
@@ -516,7 +524,7 @@ impl Driver {
 
         // Unpinned programs vanish with a killed agent, and the kernel would go on answering for the VIPs.
         let is_unpinned = self.kernel.as_ref().is_some_and(|kernel| kernel.pins.is_none());
-        // The nftables rules are given a limited lifetime only if the VIPs can move to another host.
+        // `expire_rules` sets this lifetime, and is called only if the VIPs can move to another host.
         let vips_can_fail_over = self.local_client_rules.lifetime.is_some();
         if is_unpinned && vips_can_fail_over {
             self.backup_fence = BackupFence::open(&instance, &self.fence);
@@ -527,8 +535,9 @@ impl Driver {
     fn serve_local_clients(&mut self, desired: &DataPlane) {
         let Some(kernel) = &mut self.kernel else { return };
         self.sockets.apply(&mut kernel.object, kernel.pins.as_ref(), &desired.clients);
-        let needs_nat =
-            self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
+        let has_socket_programs = self.sockets.cgroup().is_some();
+        let balances_local_clients = desired.clients.whose != LocalClients::None;
+        let needs_nat = !has_socket_programs && balances_local_clients;
         self.local_client_rules.apply(desired, needs_nat);
     }
 
@@ -537,11 +546,12 @@ impl Driver {
         self.interfaces.iter()
     }
 
-    /// Queries the kernel, and describes the first uplink with a missing or detached program.
+    /// Checks with the kernel that the eBPF programs are still attached to all uplinks. Returns a message about the
+    /// first missing or detached one.
     pub fn trouble(&self) -> Option<String> {
         let Kernel { pins, tag, .. } = self.kernel.as_ref()?;
 
-        // Interfaces that only send replies are not checked. They may never carry one, and a restart would not help
+        // Interfaces that only send replies are not checked. They may never carry a reply, and a restart would not help
         // them.
         let uplinks = self.attachments().filter(|(_, attachment)| attachment.role == Role::Uplink);
         for (name, attachment) in uplinks {
@@ -550,7 +560,8 @@ impl Driver {
             if let Some(program) = attachment.detached_program(&target) {
                 return Some(format!("{name}: another process has detached the {program}"));
             }
-            if !attachment.is_whole() {
+            let has_all_programs = attachment.is_whole();
+            if !has_all_programs {
                 let reason = attachment.reason.as_deref().unwrap_or("programs are missing");
                 return Some(format!("{name}: {reason}"));
             }
@@ -579,7 +590,6 @@ impl Driver {
     }
 
     /// Returns the mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.
-    /// Mechanisms are ordered by their strength.
     pub fn strength(&self, interface: &str) -> FenceMechanism {
         if let Some(nft) = &self.nft {
             return match nft.fence_hook() {
@@ -718,7 +728,9 @@ impl Driver {
 
         let pins = self.kernel.as_ref().and_then(|kernel| kernel.pins.as_ref());
         let mut qdiscs = pins.map(Pins::qdiscs).unwrap_or_default();
-        qdiscs.extend(self.interfaces.clear());
+        // This detaches the programs from all interfaces.
+        let interfaces_with_own_qdisc = self.interfaces.clear();
+        qdiscs.extend(interfaces_with_own_qdisc);
 
         if let Some(kernel) = &mut self.kernel {
             // Remove the DNAT rules that deliver packets to local backends.
@@ -736,10 +748,11 @@ impl Driver {
     }
 }
 
-/// Stops this host from answering for the VIPs that have left the plan, or that the election has not granted to it, by
-/// ending their leases in the kernel. Only the VIPs that may have changed since the last update are considered.
+/// Stops this host from answering for the VIPs that it has lost, by ending their leases (their deadlines in the
+/// kernel). A VIP is lost if it has left the plan, or if the election has not granted it to this host.
 ///
-/// Returns those of them that are still in the plan, each with its lease index and its grant, if any.
+/// Only the VIPs that may have changed since the last update are considered. Each such VIP in the plan is also assigned
+/// a lease index, and is returned with that index and its grant, if any.
 fn end_lost_leases(
     fence: &Fence,
     map_sync: &mut MapSync,
@@ -784,7 +797,8 @@ fn attach_programs(
 
 /// Removes the eBPF programs of a previous agent, and the nftables rules that passed their packets to local Pods.
 fn remove_ebpf_leftovers(instance: &str) {
-    clear(instance);
+    remove_filters_and_pins(instance);
+    // The delivery tables hold those nftables rules.
     if let Err(error) = DeliveryTables::new(instance).remove() {
         debug!(%error, "failed to remove a previous agent's rules for delivery");
     }

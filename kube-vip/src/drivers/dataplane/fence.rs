@@ -116,7 +116,8 @@ pub enum LeaseError {
 }
 
 impl Fence {
-    /// Creates the eBPF fence. `batch_fd` is a second descriptor of `leases`.
+    /// Creates a fence that writes each VIP's ownership deadline to the eBPF map `leases`, where the programs enforce
+    /// it. `batch_fd` is a second descriptor of that map, for reading and writing many entries in one system call.
     pub fn new(leases: Array<MapData, Lease>, batch_fd: OwnedFd) -> Self {
         Self::with_leases(Leases::Map { array: leases, batch_fd })
     }
@@ -150,9 +151,10 @@ impl Fence {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes on the election's latest ownership deadline (a term) for a VIP. If this host has activated the same grant
-    /// with [`take_up`](Self::take_up), the VIP's lease in the kernel is renewed at once. Otherwise the term is only
-    /// remembered.
+    /// Records the election's latest ownership deadline (`term`) for a VIP.
+    ///
+    /// The deadline is also written to the kernel at once, if [`take_up`](Self::take_up) has activated this host's
+    /// ownership for the same epoch.
     pub fn offer(&self, vip: &IpAddr, term: Term) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let term = term.capped_at(inner.max_deadline);
@@ -240,13 +242,13 @@ impl Fence {
         let Some(state) = inner.states.get_mut(vip) else { return Ok(()) };
         state.offered_term = None;
         let Some(index) = state.lease_index() else {
-            // The VIP was never activated, so it has no lease in the kernel.
+            // The VIP was never activated, so the kernel has no deadline to end.
             inner.states.remove(vip);
             return Ok(());
         };
 
         inner.end(index)?;
-        // With the offer gone, this blocks the VIP's WireGuard tunnel, if it has one.
+        // Block the VIP's WireGuard tunnel, if it has one. Without an offered deadline, this call does just that.
         inner.update_tunnel_fence(vip).map_err(|error| lease_error(index, error))?;
 
         // Forget the VIP only after the writes have succeeded, or a retry would return early and report success.
@@ -259,15 +261,16 @@ impl Fence {
         Ok(())
     }
 
-    /// Ends this host's ownership of these VIPs immediately, as [`withdraw`](Self::withdraw) does for one. With
-    /// nftables, their leases first end in a single transaction, because separate transactions for thousands of VIPs
-    /// would take many seconds. This host would go on answering meanwhile.
+    /// Ends this host's ownership of these VIPs immediately, as [`withdraw`](Self::withdraw) does for one.
+    ///
+    /// With nftables, their leases first end in a single transaction. Thousands of separate ones would take many
+    /// seconds, during which this host would still answer for the VIPs.
     pub(crate) fn withdraw_all(&self, vips: &[IpAddr]) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let mut indices = Vec::new();
         for vip in vips {
             let Some(state) = inner.states.get_mut(vip) else { continue };
-            // Forget the deadline from the election, so that the lease cannot be started from it again.
+            // Forget the election's deadline, so that nothing writes it to the kernel again once the lock is free.
             state.offered_term = None;
             if let Some(index) = state.lease_index() {
                 indices.push(index);
@@ -276,7 +279,8 @@ impl Fence {
         inner.end_in_one_transaction(&indices)?;
         drop(inner);
 
-        // `withdraw` does the rest: it ends leases in the eBPF map, blocks tunnels, and forgets the VIP.
+        // `withdraw` does the rest: it ends leases in the eBPF map, blocks tunnels, and forgets the VIP. It writes
+        // nothing for a lease that has already ended.
         try_all(vips.iter().map(|vip| self.withdraw(vip)))
     }
 
@@ -316,12 +320,14 @@ impl Fence {
     }
 
     /// Ends this host's ownership of a VIP immediately, by ending its lease (the deadline in the kernel) at `index`.
-    /// The election's renewals have no effect until the next [`take_up`](Self::take_up).
+    ///
+    /// Unlike [`withdraw`](Self::withdraw), this keeps the election's latest deadline, so that
+    /// [`take_up`](Self::take_up) can activate the VIP again. Until then, renewals are not written to the kernel.
     pub fn give_up(&self, vip: &IpAddr, index: u32) -> Result<(), FenceError> {
         let mut inner = self.lock();
         if let Some(state) = inner.states.get_mut(vip) {
             state.active_grant = None;
-            // A deadline that the election has offered is kept, because a later `take_up` starts the lease from it.
+            // Forget the VIP if there is no such deadline to keep.
             if state.offered_term.is_none() {
                 inner.states.remove(vip);
             }
@@ -372,8 +378,8 @@ impl Fence {
         inner.end_each(indices)
     }
 
-    /// Ends the leftover leases that a previous agent has left in the kernel, so that this host stops answering for
-    /// VIPs that this agent has not been granted.
+    /// Ends the leases that are left over from a previous agent, so that this host stops answering for VIPs that this
+    /// agent has not been granted.
     ///
     /// # Errors
     ///
@@ -432,7 +438,8 @@ impl Fence {
         self.lock().tunnels.as_ref().is_some_and(|tunnels| tunnels.is_open(vip, boot_time()))
     }
 
-    /// Removes the WireGuard fence. The tunnels must be deleted first.
+    /// Removes the nftables rules that block a VIP's WireGuard tunnel while this host does not own the VIP. The tunnels
+    /// must be deleted first.
     pub(crate) fn close_tunnels(&self) -> io::Result<()> {
         let tunnels = self.lock().tunnels.take();
         tunnels.map_or(Ok(()), TunnelFence::close)
@@ -486,8 +493,9 @@ impl LeaseState {
         self.active_grant.map(|grant| grant.index)
     }
 
-    /// Returns the VIP's lease index and the deadline that the election last offered, if that offer belongs to the
-    /// grant that this host has activated. Grants are identified by their epoch.
+    /// Returns the VIP's lease index, and its latest term: the ownership deadline from the election.
+    ///
+    /// Returns `None` unless this host has activated the VIP for that term's epoch.
     fn active_term(&self) -> Option<(u32, Term)> {
         let term = self.offered_term?;
         let ActiveGrant { index, epoch } = self.active_grant?;
@@ -496,7 +504,8 @@ impl LeaseState {
 }
 
 impl Inner {
-    /// Only a large number of leases in the eBPF map, without WireGuard tunnels, is renewed in one batch.
+    /// Whether to renew `lease_count` leases in one system call. That works only for the eBPF map, and pays off only
+    /// for many leases. It is ruled out with WireGuard tunnels, because a batch does not update their deadlines.
     fn should_batch(&self, lease_count: usize) -> bool {
         self.lease_store.is_ebpf_map() && lease_count >= BATCH_THRESHOLD && self.tunnels.is_none()
     }
@@ -512,8 +521,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Records the election's new ownership deadline (a term) for each VIP. If this host has started the VIP's lease,
-    /// that gets the new deadline, in the cache of the eBPF map and in the backup nftables rules.
+    /// Records the election's new ownership deadline (a term) for each VIP. For the VIPs that this host has activated,
+    /// it also renews the lease in the cache of the eBPF map and in the backup nftables rules.
     ///
     /// Returns these renewals, which the caller must write to the map itself. The terms of VIPs that are unknown or out
     /// of order are not recorded, but returned in `unmatched_terms`.
@@ -530,10 +539,11 @@ impl Inner {
             };
             state.offered_term = Some(term);
 
-            // A lease has an index only if it was started, and is renewed only by a term of the same grant.
+            // Skip the VIP unless this host has activated it for the term's epoch.
             let Some((index, _)) = state.active_term() else { continue };
             let Some(lease) = self.cached_leases.get_mut(index as usize) else { continue };
             *lease = renewed(*lease, term, now);
+            // The lease is valid again, so a later attempt to end it must not be skipped.
             self.known_ended_indices.remove(&index);
             if let Some(backup_fence) = &self.backup_fence {
                 backup_fence.queue(index, *lease);
@@ -558,15 +568,15 @@ impl Inner {
         Ok(())
     }
 
-    /// Renews a VIP's lease, its ownership deadline in the kernel, with the election's latest deadline (`term`).
+    /// Writes the election's latest ownership deadline for a VIP to its lease in the kernel.
     ///
-    /// Does nothing unless [`Fence::take_up`] has started the lease, for the same epoch of ownership as that term.
+    /// Does nothing unless [`Fence::take_up`] has activated the VIP, for the epoch to which that deadline belongs.
     fn renew(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
         let Some((index, term)) = self.states.get(vip).and_then(LeaseState::active_term) else {
             return Ok(());
         };
         let lease = renewed(self.lease_store.get(index)?, term, boot_time());
-        // `end` skips the leases in this set, and must not skip this one any more.
+        // The lease is valid again, so a later attempt to end it must not be skipped.
         self.known_ended_indices.remove(&index);
         // If the VIP has a WireGuard tunnel, that gets the same deadline. On failure it keeps its earlier one, and the
         // thread that writes nftables logs the error.
@@ -689,11 +699,14 @@ fn renewed(old: Lease, term: Term, now: u64) -> Lease {
     Lease { since, until: term.until, epoch: term.epoch }
 }
 
-/// Reads all leases from the eBPF map, in the order of their indices. An error names the first index.
+/// Reads all leases from the eBPF map, in the order of their indices.
 fn read_all_leases(map: BorrowedFd<'_>) -> Result<Vec<Lease>, FenceError> {
+    /// The error type needs a lease index, although a failure concerns the whole map.
+    const PLACEHOLDER_INDEX: u32 = 0;
+
     let mut all = Vec::with_capacity(LEASES);
     read_batches(map, "LEASES", |_: &[u32], leases: &[Lease]| all.extend(leases))
-        .map_err(|error| lease_error(0, error.source))?;
+        .map_err(|error| lease_error(PLACEHOLDER_INDEX, error.source))?;
     Ok(all)
 }
 

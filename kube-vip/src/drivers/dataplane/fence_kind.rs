@@ -14,7 +14,8 @@ pub enum FenceMechanism {
 }
 
 impl FenceMechanism {
-    /// Whether the deadline is enforced. Elections need this, because the next owner starts as soon as it passes.
+    /// Whether the kernel stops answering for a VIP as soon as its lease expires, by nftables rules or by eBPF
+    /// programs. Elections need this, because the next owner starts at that moment.
     pub fn keeps_deadlines(self) -> bool {
         matches!(self, Self::Rules | Self::Programs)
     }

@@ -384,7 +384,9 @@ impl Batch {
         });
     }
 
+    /// Whether the batch has no changes.
     pub(crate) fn is_empty(&self) -> bool {
+        // The message at offset 0 only begins the batch. Any change comes after it.
         self.last_message_offset == 0
     }
 
@@ -436,6 +438,8 @@ impl Batch {
     /// Copies the messages between the byte offset `start` and `end` into a new batch.
     fn copy_part(&self, start: usize, end: &SplitPoint) -> Self {
         let mut part = Self::new();
+        // The new batch already has the message that begins it, so the copied messages move from `start` to just after
+        // that.
         part.last_message_offset = part.bytes.len() + end.last_message_offset - start;
         part.bytes.extend(&self.bytes[start..end.offset]);
         part

@@ -88,16 +88,22 @@ pub(crate) fn port_set(name: &str, v4: bool) -> Set<'_> {
 }
 
 impl Set<'_> {
-    /// Extends the keys by a part of the type `part_type`, which fills one register.
+    /// Appends a part of the type `part_type` to the concatenated keys of this nftables set. The part fills one
+    /// register.
     fn with_key_part(self, part_type: u32) -> Self {
+        // `nft` encodes the type of a concatenation by shifting in the type of each part.
         Self { kind: self.kind << TYPE_BITS | part_type, length: self.length + WORD_LENGTH, ..self }
     }
 }
 
-/// Creates an nftables map from a destination and a packet priority to an address and a port. Each key is a [`key`]
-/// followed by the priority, and each value comes from [`encode_endpoint`].
+/// Creates an nftables map from a destination and a packet priority to an address and a port. The priority carries the
+/// label of the backend that the eBPF programs have selected.
+///
+/// Each key is a [`key`] followed by the priority, and each value comes from [`encode_endpoint`].
 pub(crate) fn add_endpoint_map(batch: &mut Batch, table: Table<'_>, name: &str, v4: bool) {
+    // `TYPE_CLASSID` is the type of a packet priority in `nft`.
     let keys = port_set(name, v4).with_key_part(TYPE_CLASSID);
+    // A value concatenates an address and a port, which is padded to a whole register.
     let value_type = address_type(v4) << TYPE_BITS | TYPE_INET_SERVICE;
     let value_length = address_length(v4) + WORD_LENGTH;
     batch.add_value_map(table, keys, value_type, value_length);

@@ -212,7 +212,8 @@ fn read_entry(table: &[u8], offset: usize, is_ipv4: bool) -> Option<Entry<'_>> {
 }
 
 impl<'a> Entry<'a> {
-    /// The user's chain that begins after this entry.
+    /// If this entry marks the start of a user-defined chain, returns the chain's name. Legacy iptables stores such a
+    /// marker as an entry with the target `ERROR`, whose data is the name.
     fn chain_name(&self) -> Option<&'a str> {
         if self.target_name == "ERROR" { c_string(self.target_info) } else { None }
     }

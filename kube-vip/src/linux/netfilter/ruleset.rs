@@ -65,6 +65,8 @@ pub(crate) struct ListedSet {
 }
 
 impl ListedSet {
+    /// Summarises the `elements` of an nftables set: the ranges of keys that it contains and, for a verdict map, the
+    /// chains that it jumps to.
     pub(super) fn new(mut elements: Vec<ListedElement>) -> Self {
         let chains = elements.iter_mut().filter_map(|element| element.chain.take()).collect();
         Self { elements: join_intervals(elements), chains }

@@ -180,8 +180,11 @@ fn split_messages(datagram: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
+/// Whether a netlink message has the type `NLMSG_DONE`, which ends a dump.
 fn is_end_of_dump(message: &[u8]) -> bool {
-    let kind = message.get(4..6).and_then(|kind| kind.try_into().ok()).map(u16::from_ne_bytes);
+    // `nlmsg_type` is at offset 4 of `struct nlmsghdr`.
+    let type_bytes = message.get(4..6);
+    let kind = type_bytes.and_then(|bytes| bytes.try_into().ok()).map(u16::from_ne_bytes);
     kind.is_some_and(|kind| i32::from(kind) == libc::NLMSG_DONE)
 }
 

@@ -59,7 +59,8 @@ struct FrontendSpec {
 
 impl BalancerSpec {
     /// Collects the inputs of the nftables load balancing rules from the plan: the frontends that this host balances,
-    /// and which of their backends are on other hosts, and so need masquerading.
+    /// and their backends on other hosts, which need masquerading. It also collects the `guard`: the VIPs whose unused
+    /// ports are closed.
     pub(crate) fn from_plan(desired: &DataPlane) -> Self {
         let mut frontends = BTreeMap::new();
         let mut remote_backends = BTreeSet::new();
@@ -69,8 +70,8 @@ impl BalancerSpec {
             }
 
             let mut spec = FrontendSpec::new(frontend);
-            // If the frontend restricts its clients and allows this host, it must allow the VIP too. This host's own
-            // processes use that as their source address while it is assigned here.
+            // If the frontend restricts its clients and allows this host, it must allow the VIP too. Local processes
+            // use the VIP as their source address while this host has it.
             if let Some(allowed_sources) = &mut spec.sources
                 && contains_local_address(allowed_sources, desired)
             {
@@ -105,6 +106,7 @@ impl BalancerSpec {
             if has_local_backend {
                 frontend.backends.retain(|_, backend| is_local(backend));
             } else {
+                // Connections to remote backends are masqueraded, so that their replies return to this host.
                 for address in frontend.backends.keys() {
                     remote_backends.insert(backend_key(protocol, *address));
                 }
@@ -118,13 +120,13 @@ impl BalancerSpec {
         Self { frontends, remote_backends, guard: Guard::default() }
     }
 
-    /// Returns a copy of `spec`, the list of VIPs that need a lease, with only the VIPs that have a frontend.
+    /// Returns a copy of `fence_spec`, which lists all VIPs, with only those VIPs that have a frontend.
     ///
-    /// The load balancing tables get a chain for each listed VIP. At each lease renewal the kernel validates all
-    /// frontends once for each of those chains, so needless ones are costly.
-    fn restrict_to_balanced_vips(&self, spec: &FenceSpec) -> FenceSpec {
+    /// Each listed VIP gets a chain in the load balancing tables. Needless chains are costly: whenever the deadlines
+    /// are renewed, the kernel validates all frontends once per chain.
+    fn restrict_to_balanced_vips(&self, fence_spec: &FenceSpec) -> FenceSpec {
         let balanced_vips: BTreeSet<IpAddr> = self.frontends.keys().map(|(vip, ..)| *vip).collect();
-        let mut spec = spec.clone();
+        let mut spec = fence_spec.clone();
         spec.vips.retain(|vip, _| balanced_vips.contains(vip));
         spec
     }
@@ -167,7 +169,7 @@ fn contains_local_address(ranges: &BTreeSet<IpNet>, desired: &DataPlane) -> bool
 }
 
 impl FrontendSpec {
-    /// Copies a frontend's settings, and describes the hash table that spreads its connections over the reachable
+    /// Copies a frontend's settings, and describes the Maglev table that spreads its connections over the reachable
     /// backends that take new ones.
     fn new(frontend: &Frontend) -> Self {
         let mut entries = Vec::new();
@@ -189,6 +191,7 @@ impl FrontendSpec {
         }
 
         let size = table_size(entries.len());
+        // A table can share its backend list with an equal one to save memory, but there is none to offer here.
         let backend_list_to_share = None;
         Self {
             is_node_address: frontend.host_address,
@@ -243,43 +246,44 @@ pub(super) fn remove(batch: &mut Batch, name: &str) {
     }
 }
 
-/// Adds commands to the batch that recreate the IPv4 and IPv6 load balancing tables. `balancer` has the frontends and
-/// backends, and `all_vips` the VIPs. Those with a frontend are balanced only until the deadlines in `leases`. If
-/// `is_owned_by_socket`, only our netlink socket can modify the tables.
+/// Adds commands to the batch that recreate the IPv4 and IPv6 load balancing tables.
+///
+/// `balancer` has the frontends and backends, and `fence_spec` lists the VIPs. Each VIP is balanced only until its
+/// deadline in `leases`. If `is_owned_by_socket`, only our netlink socket can modify the tables.
 pub(super) fn replace_all(
     batch: &mut Batch,
     table_name: &str,
     balancer: &BalancerSpec,
-    all_vips: &FenceSpec,
+    fence_spec: &FenceSpec,
     leases: &LeasesByIndex,
     is_owned_by_socket: bool,
     now: ClockReading,
 ) {
-    let balanced_vips = balancer.restrict_to_balanced_vips(all_vips);
+    let balanced_vips = balancer.restrict_to_balanced_vips(fence_spec);
     for vip_table in vip_tables(table_name) {
         rules::recreate_vip_table(batch, vip_table, &balanced_vips, is_owned_by_socket);
 
         let table = BalancerTable::new(vip_table);
         table.add_frontends_and_backends(batch, balancer);
-        table.write_held_addresses(batch, balancer, &balanced_vips, leases, now);
+        table.write_address_deadlines(batch, balancer, &balanced_vips, leases, now);
         // Add the base chains last, so that no packet sees an incomplete table.
         table.add_base_chains(batch);
     }
 }
 
 /// Adds commands to the batch that update only the lease deadlines in the load balancing tables, which say until when
-/// this host balances each VIP.
+/// this host balances each of the VIPs in `fence_spec`.
 pub(super) fn write_deadlines(
     batch: &mut Batch,
     table_name: &str,
     balancer: &BalancerSpec,
-    all_vips: &FenceSpec,
+    fence_spec: &FenceSpec,
     leases: &LeasesByIndex,
     now: ClockReading,
 ) {
-    let balanced_vips = balancer.restrict_to_balanced_vips(all_vips);
+    let balanced_vips = balancer.restrict_to_balanced_vips(fence_spec);
     for vip_table in vip_tables(table_name) {
-        BalancerTable::new(vip_table).write_held_addresses(
+        BalancerTable::new(vip_table).write_address_deadlines(
             batch,
             balancer,
             &balanced_vips,
@@ -295,11 +299,11 @@ pub(super) fn end_leases(
     batch: &mut Batch,
     table_name: &str,
     balancer: &BalancerSpec,
-    all_vips: &FenceSpec,
+    fence_spec: &FenceSpec,
     lease_indices: &[u32],
 ) {
     // These tables have a lease chain only for the VIPs with a frontend.
-    let balanced_vips = balancer.restrict_to_balanced_vips(all_vips);
+    let balanced_vips = balancer.restrict_to_balanced_vips(fence_spec);
     for vip_table in vip_tables(table_name) {
         rules::end_leases(batch, vip_table, &balanced_vips, lease_indices);
     }
@@ -537,7 +541,7 @@ impl<'n> BalancerTable<'n> {
 
     /// Fills the nftables map of the addresses that this host balances now: each VIP with a valid lease until its
     /// deadline, and this node's own frontend addresses permanently.
-    fn write_held_addresses(
+    fn write_address_deadlines(
         &self,
         batch: &mut Batch,
         balancer: &BalancerSpec,

@@ -177,10 +177,10 @@ impl DeliveryTables {
     }
 }
 
-/// Whether a table is as this agent wrote it, given its [identity](DeliveryTables::identity) then and now.
-///
-/// The former is read after the write, so it may already show another program's flush or deletion.
+/// Whether a table is as this agent wrote it. `written` is its [identity](DeliveryTables::identity) just after the
+/// write, and `present` the current one.
 fn is_intact(written: Option<TableIdentity>, present: Option<TableIdentity>) -> bool {
+    // Equal identities are not enough: another program may have flushed or deleted the table before `written` was read.
     let has_rules = present.is_some_and(|identity| identity.rule_count > 0);
     has_rules && present == written
 }

@@ -75,16 +75,16 @@ impl DrainingBackends {
 
     /// Returns the backends whose host has just been declared dead, so that their connections can be ended.
     ///
-    /// A host that stops answering first counts as silent: its backends get weight 0, but the kernel still routes their
-    /// open connections. Once it counts as dead, the plan takes their path away instead, and leaves their configured
-    /// weight alone.
+    /// The plan handles an unresponsive host in two stages. While it is "silent", its backends have weight 0, but keep
+    /// their path for open connections. Once it is dead, they lose their path, and get their configured weight back.
     fn track_and_find_backends_on_dead_hosts(
         &mut self,
         desired: &DataPlane,
     ) -> Vec<FrontendBackend> {
-        let unreachable =
+        let weighted_without_path =
             select_backends(desired, |_, backend| backend.weight > 0 && !has_path(backend));
-        let on_dead_hosts = self.on_silent_hosts.intersection(&unreachable).copied().collect();
+        let on_dead_hosts =
+            self.on_silent_hosts.intersection(&weighted_without_path).copied().collect();
 
         // Remember the backends whose host counts as silent, for the next call.
         self.on_silent_hosts = select_backends(desired, |_, backend| {

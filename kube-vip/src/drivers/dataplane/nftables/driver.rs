@@ -30,13 +30,14 @@ pub(crate) struct NftDataPlane {
     /// See [`FenceSpec::lifetime`].
     pub(crate) lifetime: Option<Duration>,
     drains: DrainingBackends,
-    untranslated: Untranslated,
+    untranslated_connections: Untranslated,
 }
 
 impl NftDataPlane {
     /// Connects to nftables, without writing any rules yet. A failure is kept for [`Self::fence_error`] and
     /// [`Self::balancer_error`] to report.
     pub(crate) fn open(instance: &str) -> Self {
+        // One `NftFence` writes all rules: those that block unowned VIPs (the fence), and those that balance.
         let (rules, fence_error) = match NftFence::open(instance) {
             Ok(rules) => (Some(rules), None),
             Err(error) => (None, Some(error.to_string())),
@@ -49,9 +50,10 @@ impl NftDataPlane {
             lease_indices: Ids::new(0, LEASES as u32),
             fence_error,
             balancer_error,
+            // The rules do not expire unless the caller sets this.
             lifetime: None,
             drains: DrainingBackends::default(),
-            untranslated: Untranslated::default(),
+            untranslated_connections: Untranslated::default(),
         }
     }
 
@@ -150,7 +152,7 @@ impl NftDataPlane {
 
     /// Deletes the conntrack entries that would keep connections from following the current rules. Failures are logged.
     fn delete_outdated_connections(&mut self, desired: &DataPlane) {
-        if let Err(error) = self.untranslated.delete_entries(desired) {
+        if let Err(error) = self.untranslated_connections.delete_entries(desired) {
             warn!(%error, "failed to delete conntrack entries that predate the NAT rules; those connections may hang");
         }
         if let Err(error) = self.drains.delete_stale_flows(desired) {
@@ -165,9 +167,10 @@ impl NftDataPlane {
             self.lease_indices.iter().map(|(vip, index)| (*vip, index)).collect();
         let mut lost_leases = Vec::new();
         for &(address, index) in &indexed_vips {
-            // This host holds a VIP if it was elected for it, or if all hosts share it.
-            let is_held_here =
-                desired.vips.get(&address).is_some_and(|vip| vip.grant.is_some() || is_shared(vip));
+            let is_held_here = desired
+                .vips
+                .get(&address)
+                .is_some_and(|vip| vip.grant.is_some() || is_held_by_all_hosts(vip));
             if !is_held_here {
                 lost_leases.push((address, index));
             }
@@ -175,8 +178,7 @@ impl NftDataPlane {
         fence.give_up_each(&lost_leases)?;
 
         for (vip, _) in indexed_vips {
-            // A VIP keeps its index while it is in the plan, even if another host holds it. `has_lease` tests just
-            // that: whether the plan lists the address as a VIP, and not as a host address.
+            // A VIP keeps its index while the plan lists it as a VIP, even if another host holds it.
             let is_still_a_vip = desired.has_lease(&vip);
             if !is_still_a_vip {
                 self.lease_indices.release(&vip);
@@ -194,9 +196,9 @@ impl NftDataPlane {
             }
         }
 
-        for (vip, _) in desired.vips.iter().filter(|(_, vip)| is_shared(vip)) {
+        for (vip, _) in desired.vips.iter().filter(|(_, settings)| is_held_by_all_hosts(settings)) {
             if let Some(index) = self.lease_indices.get(vip) {
-                // The election normally offers the deadline, so do that in its place before starting the lease.
+                // No election supplies a deadline, so set an unlimited one, and then start the lease.
                 fence.offer(vip, UNLIMITED_TERM)?;
                 fence.take_up(vip, index, UNLIMITED_TERM.epoch)?;
             }
@@ -214,7 +216,7 @@ impl NftDataPlane {
         }
     }
 
-    /// Leaves the rules to the next agent.
+    /// Leaves the rules in the kernel for the next agent, and gives up this process's exclusive right to change them.
     pub(crate) fn release(&self) {
         if let Some(rules) = &self.rules {
             rules.release();
@@ -234,12 +236,15 @@ impl NftDataPlane {
 /// An unlimited term for VIPs that all hosts hold, because the rules balance only VIPs with a lease.
 const UNLIMITED_TERM: Term = Term { epoch: 0, until: u64::MAX };
 
-/// Node addresses need no fence, and neither do routed VIPs that this host does not hold.
+/// Whether the nftables rules must tie an address to a lease. A host's own address never needs that, and a routed VIP
+/// only while it is assigned to this host.
 fn needs_fence(vip: &Vip) -> bool {
-    !vip.host_address && (vip.held || !vip.routed)
+    let is_assigned_here = vip.held;
+    !vip.host_address && (is_assigned_here || !vip.routed)
 }
 
-/// Whether this host holds a VIP without having been elected for it.
-fn is_shared(vip: &Vip) -> bool {
+/// Whether this is a routed VIP that is assigned to this host (`held`) without an election (`grant`). All hosts have
+/// such a VIP at once.
+fn is_held_by_all_hosts(vip: &Vip) -> bool {
     vip.routed && vip.held && vip.grant.is_none()
 }

@@ -32,9 +32,10 @@ pub(super) struct Guard {
     ports: BTreeSet<TransportAddr>,
 }
 
-/// The name of the tables, from that of the instance's fence.
-pub(super) fn name(fence: &str) -> String {
-    format!("{fence}.{GUARD}")
+/// Returns the name of the guard tables, which drop connections to a VIP's unused ports. It extends `base_name`, the
+/// name of the instance's main nftables tables.
+pub(super) fn name(base_name: &str) -> String {
+    format!("{base_name}.{GUARD}")
 }
 
 impl Guard {
@@ -47,6 +48,7 @@ impl Guard {
     /// no Service has. They take effect with [`refresh`](Self::refresh). If `owned`, only our netlink socket can modify
     /// them.
     pub(super) fn write(&self, batch: &mut Batch, name: &str, owned: bool) {
+        // This deletes the IPv4 and IPv6 tables called `name`, which here are the old guard tables.
         balance::remove(batch, name);
         for (table, v4) in self.tables(name) {
             batch.add_table(table, owned);

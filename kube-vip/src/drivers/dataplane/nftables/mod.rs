@@ -109,7 +109,7 @@ impl State {
 
     /// If the only pending change is that some leases have ended, returns their indices, so that a small nftables
     /// transaction suffices. Returns `None` if no lease has ended, or anything else needs writing.
-    fn pending_lease_endings(&self) -> Option<Vec<u32>> {
+    fn only_lease_endings(&self) -> Option<Vec<u32>> {
         let now = boot_time();
         let mut ended = Vec::new();
         for (index, lease) in &self.requested_leases {
@@ -137,15 +137,17 @@ impl State {
         self.written_leases.values().any(|lease| lease.until != u64::MAX && lease.holds_at(now))
     }
 
-    /// Copies the state that the writer thread must write to nftables: the VIPs and interfaces (`spec`), their leases,
-    /// and the load balancing rules. Marks the leases as in flight.
+    /// Starts a write: copies what the writer thread must put into nftables, and marks the leases as being written.
+    /// That is the VIPs and interfaces (`spec`), their leases, and the load balancing rules.
     fn take_request(&mut self, writer: &mut Writer) -> WriteRequest {
+        // This write serves all callers that are waiting so far.
         self.is_urgent = false;
         let request = WriteRequest {
             spec: self.spec.clone(),
             leases: self.requested_leases.clone(),
             balancer: self.balancer.clone(),
-            ended_lease_indices: self.pending_lease_endings(),
+            only_lease_endings: self.only_lease_endings(),
+            // Changes are numbered consecutively, so their count is the number of the latest one.
             change_number: self.requested_changes,
             is_removing_rules: self.is_removing_rules,
         };
@@ -158,7 +160,10 @@ impl State {
         request
     }
 
-    /// Marks the requested leases as in flight, keeping the later deadline of each.
+    /// Records the requested leases as "in flight": being written to the kernel, but not yet acknowledged.
+    ///
+    /// An earlier write may have been applied although it has failed. So each lease keeps the later of its two
+    /// deadlines.
     fn mark_in_flight(&mut self) {
         for (index, lease) in &self.requested_leases {
             let in_flight = self.in_flight_leases.entry(*index).or_insert(*lease);
@@ -192,7 +197,7 @@ impl State {
     fn record_handover(&mut self) {
         let message = "another agent has the rules".to_owned();
         self.failure = Some(Failure { kind: io::ErrorKind::Other, message });
-        // A caller waits only until this counter reaches the number of its request.
+        // A caller waits until this counter reaches the number of its request, so the maximum releases all callers.
         self.last_attempted_change = u64::MAX;
     }
 
@@ -224,23 +229,25 @@ struct WriteRequest {
     spec: FenceSpec,
     leases: LeasesByIndex,
     balancer: Option<Arc<BalancerSpec>>,
-    /// See [`State::pending_lease_endings`].
-    ended_lease_indices: Option<Vec<u32>>,
+    /// See [`State::only_lease_endings`].
+    only_lease_endings: Option<Vec<u32>>,
     /// The number of requested changes that this covers.
     change_number: u64,
     is_removing_rules: bool,
 }
 
 impl WriteRequest {
-    /// Writes this request to nftables: removes all rules, ends some leases, or writes everything. The rules hold
-    /// wall-clock deadlines, so a full write stores the wall clock's offset from boot time in `wall_offset`, by which a
-    /// later clock step is detected.
+    /// Writes this request to nftables. It removes all rules, ends some leases if nothing else has changed, or else
+    /// writes everything.
+    ///
+    /// The rules hold wall-clock deadlines, which a clock step would falsify. To detect one, a full write sets
+    /// `wall_offset` to the wall clock's current offset from boot time.
     fn write(&self, writer: &mut Writer, wall_offset: &mut u64) -> Result<(), NetfilterError> {
         if self.is_removing_rules {
             return writer.remove_all();
         }
         // Ending leases alone needs only a small transaction. If that fails, everything is written.
-        if let Some(indices) = &self.ended_lease_indices
+        if let Some(indices) = &self.only_lease_endings
             && writer.try_end_leases(&self.spec, indices)
         {
             return Ok(());
@@ -268,7 +275,7 @@ impl NftFence {
     /// rules exist before [`NftFence::set_vips`].
     pub(crate) fn open(instance: &str) -> Result<Self, NetfilterError> {
         // Tests can simulate a kernel without nftables.
-        if is_hook_forced("none") {
+        if is_forced_by_test_env("none") {
             return Err(NetfilterError::Socket(io::Error::other("KUBE_VIP_FENCE=none")));
         }
 
@@ -326,7 +333,8 @@ impl NftFence {
         state.fence_hook
     }
 
-    /// The version of a lease that ends last, whether or not the kernel has acknowledged it.
+    /// Returns the lease at `index` with its latest known deadline. That may be the one in the kernel, one that is
+    /// being written, or one that is only queued.
     pub(crate) fn latest(&self, index: u32) -> Lease {
         self.shared.lock().latest(index)
     }
@@ -376,7 +384,10 @@ impl NftFence {
         self.shared.write_and_wait(state, timeout)
     }
 
-    /// Starts or renews a lease without waiting, so that many share one transaction.
+    /// Starts or renews a VIP's lease, the deadline until which this host may answer for it. `index` identifies the
+    /// VIP's lease.
+    ///
+    /// This only queues the change, so that many leases share one nftables transaction.
     pub(crate) fn queue(&self, index: u32, lease: Lease) {
         let mut state = self.shared.lock();
         state.requested_leases.insert(index, lease);
@@ -384,7 +395,7 @@ impl NftFence {
         self.shared.requested.notify_one();
     }
 
-    /// Leaves a lease out of future writes, without requesting one.
+    /// Leaves the lease at `index` out of future nftables writes. This does not trigger a write.
     fn forget(&self, index: u32) {
         self.shared.lock().requested_leases.remove(&index);
     }
@@ -396,10 +407,12 @@ impl NftFence {
         self.shared.write_and_wait(state, WRITE_TIMEOUT)
     }
 
-    /// Closes the writer's socket, which owns the tables, so that another process can change them.
+    /// Makes the writer thread close its netlink socket, and waits for that. The socket owns the tables, so another
+    /// process can change them only afterwards.
     pub(crate) fn release(&self) {
         let mut state = self.shared.lock();
         state.is_handing_over = true;
+        // After a handover, every request reports a failure, including this one.
         let _ = self.shared.write_and_wait(state, WRITE_TIMEOUT);
     }
 }
@@ -552,7 +565,7 @@ fn name(instance: &str) -> String {
 }
 
 /// A test switch: `output` simulates a kernel before 5.16, and `none` one without nftables.
-fn is_hook_forced(fence_hook: &str) -> bool {
+fn is_forced_by_test_env(fence_hook: &str) -> bool {
     cfg!(feature = "testing")
         && std::env::var_os("KUBE_VIP_FENCE").is_some_and(|forced| forced == fence_hook)
 }

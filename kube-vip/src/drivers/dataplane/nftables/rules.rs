@@ -119,9 +119,11 @@ impl<'n> VipTable<'n> {
         if vip.is_ipv4() { self.v4 } else { self.v6 }
     }
 
-    /// True for IPv4, false for IPv6.
-    fn versions(&self) -> impl Iterator<Item = bool> {
-        [(true, self.v4), (false, self.v6)].into_iter().filter(|(_, has)| *has).map(|(v4, _)| v4)
+    /// Yields an `is_ipv4` flag for each IP version that the table handles.
+    fn ip_versions(&self) -> impl Iterator<Item = bool> {
+        let ipv4 = self.v4.then_some(true);
+        let ipv6 = self.v6.then_some(false);
+        ipv4.into_iter().chain(ipv6)
     }
 }
 
@@ -163,14 +165,16 @@ pub(super) fn replace_all(
     options: FenceOptions,
     now: ClockReading,
 ) -> Batch {
-    let FenceOptions { fence_hook, owned } = options;
+    let FenceOptions { fence_hook, owned: is_owned_by_socket } = options;
+    let while_lease_is_valid = Verdict::Accept;
     let mut batch = Batch::new();
     for vip_table in vip_tables(name, spec, fence_hook) {
-        recreate_vip_table(&mut batch, vip_table, spec, owned);
-        write_leases(&mut batch, vip_table, spec, leases, Verdict::Accept, now);
+        recreate_vip_table(&mut batch, vip_table, spec, is_owned_by_socket);
+        write_leases(&mut batch, vip_table, spec, leases, while_lease_is_valid, now);
     }
 
-    // Add the base chains last, so that no packet sees an incomplete table.
+    // Add the base chains last, so that no packet sees an incomplete table. They filter the outgoing packets that claim
+    // a VIP, such as ARP replies.
     for vip_table in vip_tables(name, spec, fence_hook) {
         add_claims_chain(&mut batch, vip_table.table, spec);
     }
@@ -192,7 +196,7 @@ fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
     let hook = match table.family {
         Family::Device => Hook::Egress(&devices),
         Family::Arp => Hook::ArpOutput,
-        // Only tunnels have an IPv4 table, and they were handled above.
+        // `Ipv4` cannot occur here: only tunnels have an IPv4 table, and they were handled above.
         Family::Ipv4 | Family::Ipv6 => Hook::Ipv6Output,
     };
     batch.add_chain(table, CLAIMS, Some(hook));
@@ -204,8 +208,8 @@ fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
 
         let is_vip = [Expression::In(Register::One, vip_set(is_ipv4))];
         let discard = [Expression::Do(Verdict::Drop)];
-        // `UNLESS_EXPIRED` concerns the table's own lifetime, and not a lease. It disables the rule once a dead agent
-        // has stopped refreshing the table. The agent's addresses have a shorter lifetime, and are gone by then.
+        // `UNLESS_EXPIRED` disables this rule some time after the agent has died. Its VIP addresses have expired by
+        // then.
         batch.add_rule(table, CLAIMS, &[&matcher[..], &is_vip, &UNLESS_EXPIRED, &discard].concat());
     }
 }
@@ -236,11 +240,15 @@ pub(super) fn recreate_vip_table(
 ) {
     let table = vip_table.table;
     batch.recreate_table(table, owned);
+    // This set lets the table's rules expire if the agent stops refreshing them.
     expiry::add_set(batch, table);
 
-    for v4 in vip_table.versions() {
-        batch.add_set(table, address_set(vip_set(v4), v4));
-        batch.add_set(table, Set { map: true, timeout: true, ..address_set(held_map(v4), v4) });
+    for is_ipv4 in vip_table.ip_versions() {
+        batch.add_set(table, address_set(vip_set(is_ipv4), is_ipv4));
+        batch.add_set(
+            table,
+            Set { map: true, timeout: true, ..address_set(held_map(is_ipv4), is_ipv4) },
+        );
     }
 
     for (vip, lease_index) in spec.vips.iter().filter(|(vip, _)| vip_table.has_ip_version_of(vip)) {
@@ -280,7 +288,7 @@ pub(super) fn write_leases(
     let table = vip_table.table;
     // The table as a whole also has a lifetime, so that its rules stop applying if the agent dies.
     expiry::refresh(batch, table, spec.lifetime);
-    for v4 in vip_table.versions() {
+    for v4 in vip_table.ip_versions() {
         batch.flush_set(table, held_map(v4));
     }
 
@@ -367,8 +375,13 @@ struct Claim {
 }
 
 impl Claim {
+    /// Matches any ARP packet, and loads its sender's IP address, which the caller's rule then looks up among the VIPs.
     fn arp() -> Self {
-        let sender_address = load(14, 4);
+        /// Counted from the start of the ARP header.
+        const SENDER_IP_OFFSET: u32 = 14;
+        const IPV4_LENGTH: u32 = 4;
+
+        let sender_address = load(SENDER_IP_OFFSET, IPV4_LENGTH);
         Self { v4: true, matcher: vec![sender_address] }
     }
 

@@ -99,9 +99,10 @@ pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: 
     let match_udp = match_protocol(Protocol::Udp);
     let discard = [Expression::Do(Verdict::Drop)];
 
-    // `spec` maps each VIP to its lease index. A tunnel uses its listen port as that index.
+    // `spec` gives each VIP a unique number. For tunnels, that number is the listen port.
     for (vip, listen_port) in &spec.vips {
         let listen_port = (*listen_port as u16).to_be_bytes();
+        // The chain sees outgoing packets, so the listen port is their source port.
         let match_listen_port = [
             load_source_port(Register::One),
             Expression::Compare(Register::One, Comparison::Equal, &listen_port),

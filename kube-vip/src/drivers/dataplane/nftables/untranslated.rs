@@ -22,8 +22,7 @@ impl Untranslated {
         let mut balanced_vips = BTreeSet::new();
         let mut new_frontends = BTreeSet::new();
         for &(address, port, protocol) in desired.frontends.keys() {
-            // This host gets and balances the clients of a VIP that is assigned to one of its interfaces (`held`), or
-            // that the election has granted to it.
+            // This host balances a VIP that is assigned to one of its interfaces, or for which it was elected.
             let is_balanced =
                 desired.vips.get(&address).is_some_and(|vip| vip.held || vip.grant.is_some());
             if !is_balanced {
@@ -39,11 +38,12 @@ impl Untranslated {
 
         if !new_frontends.is_empty() {
             Filter::open()?.delete_connections(|connection| {
-                // `target` is the connection's destination before NAT, and `server` the one after it.
-                let is_untranslated = connection.server == connection.target;
+                let original_destination = connection.target;
+                let destination_after_nat = connection.server;
+                let is_untranslated = destination_after_nat == original_destination;
                 !connection.is_replied
                     && is_untranslated
-                    && new_frontends.contains(&(connection.target, connection.protocol))
+                    && new_frontends.contains(&(original_destination, connection.protocol))
             })?;
         }
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use super::balance::{self, BalancerSpec};
 use super::rules::{self, ClockReading, FenceHook, FenceOptions, FenceSpec, LeasesByIndex};
-use super::{copy_name, guard, is_hook_forced, name, remove_tables};
+use super::{copy_name, guard, is_forced_by_test_env, name, remove_tables};
 use crate::linux::netfilter::{Batch, Filter, NetfilterError};
 
 pub(super) struct Writer {
-    filter: Filter,
+    netlink: Filter,
     name: String,
     /// The name of the load balancing tables.
     balancer_table_name: String,
@@ -37,7 +37,7 @@ impl Writer {
     /// Opens the netlink socket through which an instance's nftables rules are written. Nothing is written yet.
     pub(super) fn open(instance: &str) -> Result<Self, NetfilterError> {
         Ok(Self {
-            filter: Filter::open()?,
+            netlink: Filter::open()?,
             name: name(instance),
             balancer_table_name: balance::name(instance),
             installed: None,
@@ -48,7 +48,7 @@ impl Writer {
     }
 
     /// The options of the installed fence; `None` unless it was built from `spec`.
-    fn options_if_installed(&self, spec: &FenceSpec) -> Option<FenceOptions> {
+    fn options_if_unchanged(&self, spec: &FenceSpec) -> Option<FenceOptions> {
         let installed = self.installed.as_ref()?;
         (installed.spec == *spec).then_some(installed.options)
     }
@@ -56,7 +56,7 @@ impl Writer {
     /// Ends the leases with these indices, which must be sorted, in a small transaction that leaves the other rules
     /// alone. Returns false if that was not possible, so that the caller must write everything.
     pub(super) fn try_end_leases(&self, spec: &FenceSpec, lease_indices: &[u32]) -> bool {
-        let Some(options) = self.options_if_installed(spec) else { return false };
+        let Some(options) = self.options_if_unchanged(spec) else { return false };
 
         let affects_any_vip =
             spec.vips.values().any(|index| lease_indices.binary_search(index).is_ok());
@@ -80,11 +80,13 @@ impl Writer {
             );
         }
 
-        self.filter.change(batch).is_ok()
+        self.netlink.change(batch).is_ok()
     }
 
-    /// Writes the fence, which blocks announcements of the VIPs in `spec` without a valid lease, and the load balancing
-    /// rules. Only a failure of the fence is an error. Balancing rules that the kernel rejects are recorded in
+    /// Writes two sets of nftables rules: the fence and the load balancer. The fence blocks the announcements of any
+    /// VIP in `spec` that has no valid lease.
+    ///
+    /// Only a failure of the fence is an error. Balancing rules that the kernel rejects are recorded in
     /// `self.rejected`, and not tried again until that is cleared.
     pub(super) fn write(
         &mut self,
@@ -96,13 +98,13 @@ impl Writer {
         let balancer = requested_balancer.filter(|balancer| !self.was_rejected(balancer));
 
         // An unchanged fence needs only new deadlines. If that fails, its tables are rebuilt below.
-        if let Some(options) = self.options_if_installed(spec) {
+        if let Some(options) = self.options_if_unchanged(spec) {
             let mut batch = Batch::new();
             rules::write_deadlines(&mut batch, &self.name, spec, leases, options.fence_hook, now);
             if let Some(balancer) = balancer {
-                self.add_balancer(&mut batch, spec, balancer, leases, now);
+                self.add_balancer_changes(&mut batch, spec, balancer, leases, now);
             }
-            if self.filter.change(batch).is_ok() {
+            if self.netlink.change(batch).is_ok() {
                 self.installed_balancer = balancer.cloned();
                 return Ok(());
             }
@@ -132,9 +134,9 @@ impl Writer {
         now: ClockReading,
     ) {
         let mut batch = Batch::new();
-        self.add_balancer(&mut batch, spec, balancer, leases, now);
+        self.add_balancer_changes(&mut batch, spec, balancer, leases, now);
 
-        let mut result = self.filter.change(batch);
+        let mut result = self.netlink.change(batch);
         let is_too_large =
             result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE));
         if is_too_large {
@@ -150,13 +152,14 @@ impl Writer {
         }
     }
 
-    /// Writes load balancing rules that exceed the socket's buffer, in several transactions.
+    /// Writes load balancing rules that exceed the socket's buffer, in several transactions. `fence_spec` lists the
+    /// VIPs.
     ///
     /// The tables are incomplete between those transactions, and without a NAT chain the kernel would reset even open
     /// connections. So a temporary copy of the new rules is written first, and removed at the end.
     fn write_balancer_in_parts(
         &self,
-        spec: &FenceSpec,
+        fence_spec: &FenceSpec,
         balancer: &Arc<BalancerSpec>,
         leases: &LeasesByIndex,
         now: ClockReading,
@@ -169,25 +172,25 @@ impl Writer {
             &mut batch,
             &copy_table_name,
             balancer,
-            spec,
+            fence_spec,
             leases,
             is_owned_by_socket,
             now,
         );
         // A new transaction may begin here, between the finished copy and the real tables.
         batch.allow_split();
-        self.add_balancer(&mut batch, spec, balancer, leases, now);
+        self.add_balancer_changes(&mut batch, fence_spec, balancer, leases, now);
         let result = self.commit_in_parts(batch);
 
         // Remove the copy even after a failure.
         let mut removal = Batch::new();
         balance::remove(&mut removal, &copy_table_name);
-        result.and(self.filter.change(removal))
+        result.and(self.netlink.change(removal))
     }
 
     fn commit_in_parts(&self, batch: Batch) -> Result<(), NetfilterError> {
         for part in batch.into_parts() {
-            self.filter.change(part)?;
+            self.netlink.change(part)?;
         }
         Ok(())
     }
@@ -195,7 +198,7 @@ impl Writer {
     /// Describes why the kernel has rejected the load balancing rules: by the missing NAT modules if there are any, and
     /// otherwise by `error` itself.
     fn explain_rejection(&self, error: &NetfilterError) -> String {
-        let missing = self.missing_modules.get_or_init(|| self.filter.missing_nat_modules());
+        let missing = self.missing_modules.get_or_init(|| self.netlink.missing_nat_modules());
         if missing.is_empty() {
             return error.to_string();
         }
@@ -216,7 +219,7 @@ impl Writer {
         let mut first_error = None;
         for options in previous_options.into_iter().chain(options_by_preference()) {
             let batch = rules::replace_all(&self.name, spec, leases, options, now);
-            match self.filter.change(batch) {
+            match self.netlink.change(batch) {
                 Ok(()) => {
                     self.installed = Some(InstalledFence { spec: spec.clone(), options });
                     return Ok(());
@@ -234,8 +237,8 @@ impl Writer {
 
     /// Adds the commands to the batch that bring the installed load balancing tables in line with `balancer`: it
     /// removes them if there is nothing to balance, updates only their lease deadlines if the rules are unchanged, and
-    /// otherwise recreates them. The table that closes the VIPs' unused ports is updated too.
-    fn add_balancer(
+    /// otherwise recreates them. The guard tables, which close the VIPs' unused ports, are updated too.
+    fn add_balancer_changes(
         &self,
         batch: &mut Batch,
         spec: &FenceSpec,
@@ -254,7 +257,15 @@ impl Writer {
         } else if is_unchanged {
             balance::write_deadlines(batch, name, balancer, spec, leases, now);
         } else {
-            balance::replace_all(batch, name, balancer, spec, leases, self.owns_tables(), now);
+            balance::replace_all(
+                batch,
+                name,
+                balancer,
+                spec,
+                leases,
+                self.are_tables_owned_by_socket(),
+                now,
+            );
         }
     }
 
@@ -271,26 +282,26 @@ impl Writer {
         let is_installed = is_balancer_unchanged
             || self.installed_balancer.as_ref().is_some_and(|old| old.guard == balancer.guard);
         if !is_installed {
-            balancer.guard.write(batch, &name, self.owns_tables());
+            balancer.guard.write(batch, &name, self.are_tables_owned_by_socket());
         }
         balancer.guard.refresh(batch, &name, spec.lifetime);
     }
 
     /// Whether the tables are created so that only our netlink socket can modify them.
-    fn owns_tables(&self) -> bool {
+    fn are_tables_owned_by_socket(&self) -> bool {
         self.installed.as_ref().is_some_and(|installed| installed.options.owned)
     }
 
     pub(super) fn remove_all(&mut self) -> Result<(), NetfilterError> {
         self.installed = None;
-        remove_tables(&self.filter, &self.name, &self.balancer_table_name).map(drop)
+        remove_tables(&self.netlink, &self.name, &self.balancer_table_name).map(drop)
     }
 }
 
 /// The variants of the fence tables to try, best first. The netdev egress hook sees all frames but needs Linux 5.16. An
 /// `owned` table can be modified only by our netlink socket, which not every kernel supports.
 fn options_by_preference() -> impl Iterator<Item = FenceOptions> {
-    let hooks: &[FenceHook] = if is_hook_forced("output") {
+    let hooks: &[FenceHook] = if is_forced_by_test_env("output") {
         &[FenceHook::Output]
     } else {
         &[FenceHook::Egress, FenceHook::Output]

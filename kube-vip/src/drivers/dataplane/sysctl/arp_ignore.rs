@@ -10,7 +10,7 @@ use crate::config::is_network;
 use crate::view::Link;
 
 /// Answer only for the receiving interface's addresses (`arp_ignore`, Documentation/networking/ip-sysctl.rst).
-const RECEIVING_INTERFACE: &str = "1";
+const ONLY_OWN_ADDRESSES: &str = "1";
 
 impl Sysctls {
     /// Makes each interface with an IPv4 network answer ARP only for its own addresses. Unnumbered interfaces are left
@@ -38,7 +38,8 @@ impl Sysctls {
                 continue;
             }
 
-            if let Err(error) = self.set(&path, RECEIVING_INTERFACE) {
+            if let Err(error) = self.set(&path, ONLY_OWN_ADDRESSES) {
+                // `error` ends with a remedy, which this message continues.
                 return Some(format!(
                     "{error}, or {interface} answers ARP for VIPs and their traffic bypasses \
                      the load balancer"

@@ -19,7 +19,9 @@ pub(crate) struct PortReservation {
 
 impl PortReservation {
     pub(crate) fn new(run_dir: &Path, instance: &str) -> Self {
-        Self { file: StateFile::new(run_dir, instance, "reserved-ports", ""), has_failed: false }
+        // The file stays valid whatever the settings are, so it has no scope.
+        let scope = "";
+        Self { file: StateFile::new(run_dir, instance, "reserved-ports", scope), has_failed: false }
     }
 
     /// Reserves those of `nat_ports` that the kernel could give to a connection.
@@ -55,7 +57,7 @@ impl PortReservation {
         }
 
         // Save first, so that the ports can be released after a crash.
-        let earlier = self.added();
+        let earlier = self.read_added_ports();
         let added = Ports::matching(|port| {
             let is_new = overlap.contains(port) && !reserved.contains(port);
             earlier.contains(port) || is_new
@@ -72,9 +74,13 @@ impl PortReservation {
         Ok(())
     }
 
-    /// Removes this instance's ports from the sysctl. Returns a message if there was anything to release.
+    /// Removes this instance's ports from the sysctl, and deletes the state file that lists them. The file is deleted
+    /// even if the sysctl cannot be written.
+    ///
+    /// Returns what was removed, as in "PORTS from SYSCTL". Returns `None` if there was nothing to release, or after a
+    /// failure, which is logged.
     pub(crate) fn release(&self) -> Option<String> {
-        let added = self.added();
+        let added = self.read_added_ports();
         if added.is_empty() {
             return None;
         }
@@ -91,7 +97,8 @@ impl PortReservation {
         Some(format!("{added} from {SYSCTL}"))
     }
 
-    fn added(&self) -> Ports {
+    /// Reads from the state file which ports this instance has added to the sysctl. There are none if it is unreadable.
+    fn read_added_ports(&self) -> Ports {
         let (text, _age): (String, _) = self.file.read().unwrap_or_default();
         Ports::parse(&text)
     }

@@ -27,9 +27,12 @@ impl Field {
         }
     }
 
-    /// Limits `region` to the values that equal `value` in the bits of `mask`.
+    /// Limits this field of `region`, the destinations that a firewall rule matches, to the values that equal `value`
+    /// in the bits of `mask`.
     pub(super) fn restrict_to_prefix(self, region: &mut Region, value: &[u8], mask: &[u8]) {
-        self.restrict_to_range(region, value, value, mask);
+        let first = value;
+        let last = value;
+        self.restrict_to_range(region, first, last, mask);
     }
 
     /// Limits this field of `region`, the destinations that a firewall rule matches, to the values from `first` to

@@ -48,6 +48,7 @@ pub(crate) fn parse_rule(
         is_ipv4: None,
     };
 
+    // Each expression is a netlink attribute, with its name and its data nested inside.
     for (_, expression) in all(expressions) {
         let name = text(expression, nfta::EXPR_NAME).unwrap_or_default();
         let body = find(expression, nfta::EXPR_DATA).unwrap_or_default();
@@ -56,7 +57,8 @@ pub(crate) fn parse_rule(
             // The expression may have overwritten any register, and the rule may match more or less than it seems to.
             parser.loaded_fields.clear();
             parser.selector.is_opaque = true;
-            // `fib` and `socket` can test whether the destination is any of the host's own addresses.
+            // `fib` and `socket` can test for a local destination, so the rule may match any of the host's own
+            // addresses.
             parser.selector.may_mean_host |= matches!(name, "fib" | "socket");
         }
     }
@@ -81,9 +83,12 @@ impl Parser<'_> {
         // A comparison right after a load of the address family tests the IP version.
         let follows_family_load = std::mem::take(&mut self.has_just_loaded_family);
         match name {
-            // These neither test nor load a field of interest. Some overwrite registers.
+            // These neither test nor load a field of interest.
             "counter" | "log" | "byteorder" => {}
+            // These let only some packets through, whatever their addresses are.
             "limit" | "quota" | "connlimit" => self.selector.is_conditional = true,
+            // These overwrite registers with values of no interest. So does a route lookup (`fib`), unless it looks at
+            // the destination: that case is not understood.
             "exthdr" | "numgen" | "rt" => self.loaded_fields.clear(),
             "fib" if number(body, nfta::FIB_FLAGS)? & FIB_BY_DESTINATION == 0 => {
                 self.loaded_fields.clear();
@@ -130,7 +135,7 @@ impl Parser<'_> {
                 find(body, nfta::TARGET_INFO)?,
             ),
             "queue" => {
-                // A process decides, so the rule alone does not tell the outcome.
+                // A process decides. As with a jump to another chain, the rule alone does not tell the outcome.
                 self.selector.action = Action::Branch;
                 self.selector.is_opaque = true;
             }
@@ -322,7 +327,8 @@ impl Parser<'_> {
 
     /// Adds a `lookup` expression, which tests registers against a set, as a condition of the rule.
     ///
-    /// The set's elements are read from the kernel only if they decide about destinations or verdicts.
+    /// The set's elements are read from the kernel only if its key has a destination field, or if it is a verdict map.
+    /// Any other set is treated as empty, because `add_condition` would not look at its elements.
     fn add_lookup(&mut self, body: &[u8]) -> Option<()> {
         const INVERTED: u32 = 1;
         const VERDICT_REGISTER: u32 = 0;
@@ -336,7 +342,7 @@ impl Parser<'_> {
         let is_anonymous = name.starts_with("__");
 
         // These packet fields were loaded into the registers that form the key.
-        let fields = self.fields_from(key_register_offset);
+        let fields = self.fields_starting_at(key_register_offset);
         // All fields but the source describe the destination: its address, port and protocol.
         let tests_destination = fields.iter().any(|loaded| loaded.field != Field::Source);
         let set =
@@ -382,8 +388,9 @@ impl Parser<'_> {
         Some(())
     }
 
-    /// The loaded fields from a register on, with offsets that are relative to it.
-    fn fields_from(&self, offset: usize) -> Vec<LoadedField> {
+    /// Returns the packet fields that the nftables registers hold at the byte `offset` or beyond. Their own offsets are
+    /// made relative to it.
+    fn fields_starting_at(&self, offset: usize) -> Vec<LoadedField> {
         let following = self.loaded_fields.iter().filter(|loaded| loaded.offset >= offset);
         following
             .map(|loaded| LoadedField { offset: loaded.offset - offset, ..loaded.clone() })
@@ -397,7 +404,7 @@ impl Parser<'_> {
         self.selector.is_conditional = true;
 
         let mut destination_fields = Vec::new();
-        for loaded in self.fields_from(offset) {
+        for loaded in self.fields_starting_at(offset) {
             match loaded.field {
                 // For the source, it only matters whether the rule applies to the listed addresses or to all others.
                 Field::Source if is_negated => self.selector.sources = Sources::Unlisted,
@@ -444,6 +451,7 @@ fn destination_region(fields: &[LoadedField], (first, last): &Bounds) -> Region 
 fn register_offset(body: &[u8], attribute: u16) -> Option<usize> {
     let offset = match number(body, attribute)? as usize {
         wide @ 0..=4 => wide * 16,
+        // Register 8 is at byte (8 - 4) * 4 = 16. The numbers 5 to 7 name no register.
         narrow => (narrow - 4).checked_mul(4)?,
     };
     (offset < REGISTER_BYTES).then_some(offset)

@@ -12,7 +12,7 @@ use crate::view::firewall::{Action, Region, Selector, Sources};
 const HEADER: usize = 32;
 
 /// Matches that do not look at the destination.
-const NEUTRAL_MATCHES: [&str; 14] = [
+const MATCHES_IGNORING_DESTINATION: [&str; 14] = [
     "connmark", "hl", "icmp", "icmp6", "length", "limit", "mac", "mark", "physdev", "pkttype",
     "rpfilter", "rt", "state", "ttl",
 ];
@@ -101,11 +101,11 @@ pub(super) fn add_match(selector: &mut Selector, name: &str, info: &[u8]) {
         "conntrack" => add_conntrack(selector, info).is_some(),
         "set" => add_set(selector, info).is_some(),
         "tcp" | "udp" | "multiport" => add_ports(selector, name, info).is_some(),
-        _ => NEUTRAL_MATCHES.contains(&name),
+        _ => MATCHES_IGNORING_DESTINATION.contains(&name),
     };
     selector.is_opaque |= !is_understood;
     selector.reads_source_mac |= name == "mac";
-    // `addrtype` and `socket` can test whether the destination is any of the host's own addresses.
+    // `addrtype` and `socket` can test for a local destination, so the rule may match any of the host's own addresses.
     selector.may_mean_host |= matches!(name, "addrtype" | "socket");
 }
 
@@ -243,22 +243,26 @@ fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
     selector.reads_original = true;
     selector.is_negated |= inverted & (ORIGINAL_ADDRESS | ORIGINAL_PORT) != 0;
 
+    // A region is a range of destination addresses and ports. It starts unrestricted, and is narrowed below.
     let mut region = Region::default();
     if flags & ORIGINAL_ADDRESS != 0 {
         let address = &info[ORIGDST_ADDR..][..16];
         let mask = &info[ORIGDST_MASK..][..16];
-        guess_address_field(address).restrict_to_prefix(&mut region, address, mask);
+        // The structure has room for an IPv6 address, and does not say which version it holds.
+        guess_ip_version(address).restrict_to_prefix(&mut region, address, mask);
     }
     if flags & ORIGINAL_PORT != 0 {
         region.ports = Some(u16_at(info, ORIGDST_PORT)?..=u16_at(info, ORIGDST_PORT_HIGH)?);
     }
+
+    // Each condition on the destination is a list of alternative regions. This one has only one.
     selector.destinations.push([region].into());
     Some(())
 }
 
-/// Tells the IP version of a 16-byte address in a match, which does not name its family. An IPv4 address fills only the
-/// first four bytes, so one with any later byte set is IPv6, and all others are taken for IPv4.
-fn guess_address_field(address: &[u8]) -> Field {
+/// Guesses whether a 16-byte address field of iptables holds an IPv4 or an IPv6 address. An IPv4 address fills only the
+/// first four bytes, so any later nonzero byte means IPv6.
+fn guess_ip_version(address: &[u8]) -> Field {
     if has_nonzero_byte(&address[4..]) { Field::Address6 } else { Field::Address4 }
 }
 
