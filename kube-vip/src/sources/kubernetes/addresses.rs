@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use kube_vip_kubernetes::services::{Ingress, IngressPort, Service};
 
-use super::quota::{MAX_NAMES_PER_NAMESPACE, annotated};
+use super::quota::{MAX_NAMES_PER_NAMESPACE, annotated_addresses};
 use crate::config::{ServiceCondition, unfit_as_vip};
 use crate::plan::features;
 use crate::sources::dns::Names;
@@ -12,7 +12,8 @@ use crate::text::{looks_like_a_name, quote};
 
 /// The DNS names in the Service's `loadbalancerIPs` annotation.
 pub(super) fn names(service: &Service) -> impl Iterator<Item = &str> {
-    annotated(service).filter(|word| word.parse::<IpAddr>().is_err() && looks_like_a_name(word))
+    annotated_addresses(service)
+        .filter(|word| word.parse::<IpAddr>().is_err() && looks_like_a_name(word))
 }
 
 /// Returns the VIPs that a Service requests: those in its `loadbalancerIPs` annotation, with DNS names looked up in
@@ -24,7 +25,7 @@ pub(super) fn resolve(
     service: &Service,
     names: &Names,
 ) -> Result<(Vec<IpAddr>, Option<ServiceCondition>), ServiceCondition> {
-    let mut entries: Vec<&str> = annotated(service).collect();
+    let mut entries: Vec<&str> = annotated_addresses(service).collect();
     let is_annotated = !entries.is_empty();
     if !is_annotated {
         entries.extend(service.address.as_deref());
@@ -70,7 +71,7 @@ fn extend_unique(vips: &mut Vec<IpAddr>, new: &[IpAddr]) {
 /// a gateway that forwards to the Service, because that is no VIP.
 fn other_families_in_status(service: &Service, vips: &[IpAddr]) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
-    for address in in_status(service) {
+    for address in ips_in_status(service) {
         if Some(address) == features::external_address(service) {
             continue;
         }
@@ -88,7 +89,7 @@ pub(super) fn has_family_of(addresses: &[IpAddr], other: IpAddr) -> bool {
     addresses.iter().any(|address| address.is_ipv4() == other.is_ipv4())
 }
 
-pub(super) fn in_status(service: &Service) -> impl Iterator<Item = IpAddr> {
+pub(super) fn ips_in_status(service: &Service) -> impl Iterator<Item = IpAddr> {
     service.ingress.iter().filter_map(Ingress::address)
 }
 
@@ -100,7 +101,7 @@ pub(super) fn join(addresses: &[IpAddr]) -> String {
 
 /// Builds the load balancer status that lists each of `vips` with all ports of the Service. Returns `None` if the
 /// Service has no ports, as when it has lost them all to other Services.
-pub(super) fn admitted_status(service: &Service, vips: &[IpAddr]) -> Option<Vec<Ingress>> {
+pub(super) fn status_with_vips(service: &Service, vips: &[IpAddr]) -> Option<Vec<Ingress>> {
     if service.ports.is_empty() {
         return None;
     }
@@ -110,6 +111,7 @@ pub(super) fn admitted_status(service: &Service, vips: &[IpAddr]) -> Option<Vec<
         .iter()
         .map(|port| IngressPort { port: port.port, protocol: port.protocol })
         .collect();
+    // An entry's `place` is its IP address or host name.
     let status = vips
         .iter()
         .map(|vip| Ingress { place: vip.to_string().into(), ports: ports.clone() })
@@ -128,12 +130,13 @@ pub(super) fn is_published(service: &Service, status: &[Ingress]) -> bool {
 
     service.ingress.iter().zip(status).all(|(old, new)| {
         let ports_match = old.ports.is_empty() || old.ports == new.ports;
+        // `place` is the entry's IP address or host name.
         old.place == new.place && ports_match
     })
 }
 
-/// Returns the status to write for a Service that kube-vip refuses to serve. It keeps only the addresses that would
-/// otherwise be lost, because neither an annotation nor the spec records them.
+/// Returns the status to write for a Service that kube-vip refuses to serve. An address stays in the status only if
+/// neither an annotation nor the spec replaces it.
 ///
 /// Returns `None` if nothing would be removed, or if another controller wrote the status.
 pub(super) fn corrected_status(service: &Service) -> Option<Vec<Ingress>> {
@@ -142,10 +145,11 @@ pub(super) fn corrected_status(service: &Service) -> Option<Vec<Ingress>> {
     }
 
     let mut kept = Vec::new();
-    let is_annotated = annotated(service).next().is_some();
+    // The `loadbalancerIPs` annotation decides all of a Service's addresses, so it replaces every entry.
+    let is_annotated = annotated_addresses(service).next().is_some();
     if !is_annotated {
         for entry in &service.ingress {
-            if is_only_in_status(service, entry) {
+            if must_stay_in_status(service, entry) {
                 kept.push(entry.clone());
             }
         }
@@ -167,20 +171,19 @@ fn has_kube_vip_status(service: &Service) -> bool {
     service.ingress.iter().all(|entry| entry.address().is_some() && !entry.ports.is_empty())
 }
 
-/// Whether a status `entry` is the Service's only record of an address, so that removing the entry would lose it.
+/// Whether a status `entry` must be kept, because no other field of the Service repeats or replaces its address.
 ///
-/// There are two other records: the external address of a gateway that forwards to the Service, and
-/// `spec.loadBalancerIP`. The latter decides the address for its IP version, and so supersedes any entry of that
-/// version.
-fn is_only_in_status(service: &Service, entry: &Ingress) -> bool {
+/// The external address of a gateway that forwards to the Service is recorded elsewhere. `spec.loadBalancerIP` replaces
+/// any entry of its own IP version.
+fn must_stay_in_status(service: &Service, entry: &Ingress) -> bool {
     let Some(address) = entry.address() else { return true };
     if Some(address) == features::external_address(service) {
         return false;
     }
 
-    let Some(in_spec) = &service.address else { return true };
-    let Ok(in_spec) = in_spec.parse::<IpAddr>() else { return true };
-    address.is_ipv4() != in_spec.to_canonical().is_ipv4()
+    let Some(load_balancer_ip) = &service.address else { return true };
+    let Ok(load_balancer_ip) = load_balancer_ip.parse::<IpAddr>() else { return true };
+    address.is_ipv4() != load_balancer_ip.to_canonical().is_ipv4()
 }
 
 /// Returns `vip` if a Service may use it as a virtual IP. Fails for special addresses such as broadcast, and for

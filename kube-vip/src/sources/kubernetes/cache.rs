@@ -14,7 +14,7 @@ use crate::linux::memory::pack;
 pub(super) struct Cache {
     services: BTreeMap<Name, CacheEntry>,
     /// Remaining backend capacity. `None` if a Service did not fit, since any change may then free capacity for it.
-    spare: Option<usize>,
+    spare_backends: Option<usize>,
 }
 
 /// A Service, its endpoint slices, and the load balancers derived from them.
@@ -39,39 +39,45 @@ impl Cache {
         self.services.get(name)
     }
 
-    /// Stores the results of the Services that have `changed`, and evicts those that are not among `ours`, the Services
-    /// that this agent now serves. `spare` is the number of backends that still fit into the eBPF maps.
+    /// Stores the new cache entries of the Services that have `changed`. Evicts the entries that are not among `ours`,
+    /// the Services that this agent serves.
+    ///
+    /// `spare_backends` is the number of backends that still fit into the eBPF maps.
     pub(super) fn store(
         &mut self,
         changed: Vec<(Name, CacheEntry)>,
         ours: &[(&Name, &Arc<Service>)],
-        spare: Option<usize>,
+        spare_backends: Option<usize>,
     ) {
         let most_have_changed = 2 * changed.len() > self.services.len();
         self.services.extend(changed);
         if most_have_changed {
-            // Inserting many entries leaves the tree's nodes partly empty.
+            // Inserting many entries leaves the B-tree's nodes partly empty, so rebuild it to save memory.
             pack(&mut self.services);
         }
 
+        // Each of `ours` has an entry, so a longer cache means that some entries are obsolete.
         if self.services.len() > ours.len() {
             let ours: HashSet<&Name> = ours.iter().map(|(name, _)| *name).collect();
             self.services.retain(|name, _| ours.contains(name));
         }
 
-        self.spare = spare;
+        self.spare_backends = spare_backends;
     }
 
     /// Moves the entries of these Services into a separate cache.
     pub(super) fn split_off<'a>(&mut self, names: impl Iterator<Item = &'a Name>) -> Self {
         let services = names.filter_map(|name| self.services.remove_entry(name)).collect();
-        Self { services, spare: None }
+        Self { services, spare_backends: None }
     }
 
-    /// Reverses [`Self::split_off`]. `backends` is an upper bound on the backends that `part` now uses.
+    /// Moves the entries of `part`, which came from [`Self::split_off`], back into this cache. `backends` is an upper
+    /// bound on the backends that they use.
     pub(super) fn merge(&mut self, part: Self, backends: usize) {
         self.services.extend(part.services);
-        self.spare = self.spare.and_then(|spare| spare.checked_sub(backends));
+        // Deduct them from the room in the eBPF map. `None` means that it may be full, and forces a full evaluation.
+        self.spare_backends =
+            self.spare_backends.and_then(|spare_backends| spare_backends.checked_sub(backends));
     }
 
     /// Updates the backends of one cached Service from its new EndpointSlices, and returns the ports whose backends
@@ -88,6 +94,7 @@ impl Cache {
             // This agent does not serve the Service.
             return Some(Vec::new());
         };
+        // No result is cached for a Service that has errors or depends on other state.
         let evaluated = entry.evaluated.as_ref()?;
         if !affects_only_backends(slices, &entry.balancers) {
             return None;
@@ -102,7 +109,8 @@ impl Cache {
 
         let mut changed = Vec::new();
         let mut balancers = entry.balancers.clone();
-        let mut spare_backends = self.spare?;
+        // This is `None` if some Service did not fit into the eBPF maps. Any change may then make room for that one.
+        let mut spare_backends = self.spare_backends?;
         for (port, balancer) in entry.service.ports.iter().zip(&mut balancers) {
             let backends = backends(port, slices);
             if backends == balancer.backends {
@@ -120,7 +128,7 @@ impl Cache {
             }
         }
 
-        self.spare = Some(spare_backends);
+        self.spare_backends = Some(spare_backends);
         entry.slices = slices.into();
         entry.balancers = balancers;
         Some(changed)
@@ -138,7 +146,8 @@ fn affects_only_backends(slices: &[Arc<Slice>], balancers: &[Arc<LoadBalancer>])
         return false;
     }
 
-    // A slice that is invalid (`Sense`) or over quota (`Room`) must be reported, which takes a full evaluation.
+    // A rejected slice must be reported, which takes a full evaluation. `lacks` says why content was dropped from a
+    // slice: it is invalid (`Sense`), or over quota (`Room`).
     !slices.iter().any(|slice| matches!(slice.lacks, Some(Omission::Sense(_) | Omission::Room)))
 }
 

@@ -30,7 +30,7 @@ const MAX_SHARING_FACTOR: usize = 16;
 const CONTROL_PLANE_FLOWS: u32 = 32768;
 
 /// Every limit of an agent that balances nothing. `VIPS` has twice as many entries.
-const UNUSED_ENTRIES: u32 = 128;
+const MINIMAL_MAP_SIZE: u32 = 128;
 
 /// The remedy included in capacity errors.
 pub(super) const CAPACITY_HINT: &str =
@@ -45,8 +45,8 @@ pub(super) fn extra_slots(size: TableSize) -> usize {
     size.slots().saturating_sub(TABLE_SIZE.slots()) as usize
 }
 
-/// The extra slots that a port needs across all its addresses.
-pub(super) fn slots(balancer: &LoadBalancer) -> usize {
+/// Returns how many Maglev table slots a port needs beyond the default table size, summed over all its addresses.
+pub(super) fn extra_slots_of_port(balancer: &LoadBalancer) -> usize {
     extra_slots(balancer.table_size) * balancer.vips.as_ref().map_or(0, Vec::len)
 }
 
@@ -61,46 +61,50 @@ pub(super) fn default_limits(limits: &Limits) -> Limits {
     }
 }
 
-/// The backends that Pods may use. One per port is reserved for the service proxy, so delegation never fails.
-pub(super) fn for_pods(limits: &Limits) -> usize {
+/// Returns how many entries of the eBPF backend map are available for Pods. The rest is one entry for each frontend (a
+/// port on one address), so that the port can always be forwarded to the service proxy.
+pub(super) fn max_pod_backends(limits: &Limits) -> usize {
     limits.backends.saturating_sub(limits.frontends) as usize
 }
 
 /// Returns small eBPF map sizes for an agent that serves no Services. Unless it has a load balancer for the API
 /// servers, its maps are hardly used.
-pub(super) fn for_api_servers(limits: &Limits, has_load_balancer: bool) -> Limits {
-    let flows = if has_load_balancer { CONTROL_PLANE_FLOWS } else { UNUSED_ENTRIES };
+pub(super) fn limits_without_services(limits: &Limits, has_load_balancer: bool) -> Limits {
+    let flows = if has_load_balancer { CONTROL_PLANE_FLOWS } else { MINIMAL_MAP_SIZE };
     let limits = Limits { flows, half_open: flows, nat: flows, grows: true, ..limits.clone() };
     if has_load_balancer {
         return limits;
     }
 
-    Limits { frontends: UNUSED_ENTRIES, backends: UNUSED_ENTRIES, ..limits }
+    Limits { frontends: MINIMAL_MAP_SIZE, backends: MINIMAL_MAP_SIZE, ..limits }
 }
 
-/// Applies `vip_maxflows`.
+/// Raises the sizes of the flow and NAT tables to `max_flows`, the setting `vip_maxflows`. It never lowers them.
 pub(crate) fn with_max_flows(limits: &Limits, max_flows: u32) -> Limits {
     Limits { flows: limits.flows.max(max_flows), nat: limits.nat.max(max_flows), ..limits.clone() }
 }
 
 /// Returns the eBPF map sizes for an agent that serves Services. It raises the `configured` sizes to at least the
-/// defaults. A map that the `known` Services would fill by more than three quarters grows to twice their demand.
-pub(super) fn for_services(configured: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
+/// defaults. If the `known` Services need more than 75% of a map, that map gets twice what they need.
+pub(super) fn limits_for_services(
+    configured: &Limits,
+    known: Option<(&Services, &Slices)>,
+) -> Limits {
     let limits = default_limits(configured);
     let Some((services, slices)) = known else { return limits };
 
     let demand = total_demand(services, slices);
     let frontends = map_size(limits.frontends, demand.frontends);
-    let default_pod_backends = for_pods(&limits) as u32;
+    let default_pod_backends = max_pod_backends(&limits) as u32;
     let pod_backends = map_size(default_pod_backends, demand.backends);
 
     // Each frontend has one more backend entry, for the service proxy.
     Limits { frontends, backends: pod_backends.saturating_add(frontends), ..limits }
 }
 
-/// Predicts whether the cluster has so many Service ports that [`for_services`] will enlarge the eBPF maps beyond their
-/// default sizes. It uses a quick estimate, long before all Services are listed, and returns false if there is none in
-/// time.
+/// Predicts whether the cluster has so many Service ports that [`limits_for_services`] will enlarge the eBPF maps
+/// beyond their default sizes. It uses a quick estimate, long before all Services are listed. Returns false if the
+/// estimate times out.
 pub(crate) async fn exceeds_least_limits(manager: &Manager, server: &Access) -> bool {
     const TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -160,8 +164,8 @@ fn map_size(default: u32, needed: usize) -> u32 {
 #[derive(Default)]
 pub(super) struct Backends {
     /// The sum over all ports, including duplicates.
-    total: usize,
-    distinct: Option<HashSet<BackendKey>>,
+    count_with_duplicates: usize,
+    deduplicated: Option<HashSet<BackendKey>>,
     /// The current Service's additions, for rollback.
     pending: Pending,
 }
@@ -170,9 +174,9 @@ type BackendKey = (Protocol, SocketAddr);
 
 #[derive(Default)]
 struct Pending {
-    total: usize,
+    count_with_duplicates: usize,
     ports: Vec<(Protocol, Arc<[Backend]>)>,
-    distinct: Vec<BackendKey>,
+    added_keys: Vec<BackendKey>,
 }
 
 fn backend_keys(protocol: Protocol, all: &[Backend]) -> impl Iterator<Item = BackendKey> + '_ {
@@ -180,9 +184,15 @@ fn backend_keys(protocol: Protocol, all: &[Backend]) -> impl Iterator<Item = Bac
 }
 
 impl Backends {
-    /// A lower bound on the remaining capacity.
+    /// Returns a lower bound on the number of backends that still fit into an eBPF map with `capacity` entries.
     pub(super) fn spare(&self, capacity: usize) -> usize {
-        if self.distinct.is_some() { 0 } else { capacity.saturating_sub(self.total + 1) }
+        // Backends are deduplicated only after their plain count has reached the capacity. The count must stay below
+        // `capacity`, hence the `+ 1`.
+        if self.deduplicated.is_some() {
+            0
+        } else {
+            capacity.saturating_sub(self.count_with_duplicates + 1)
+        }
     }
 
     /// Reserves room for a port's backends in an eBPF map with `capacity` entries. Returns false if they do not fit.
@@ -197,49 +207,48 @@ impl Backends {
         capacity: usize,
     ) -> bool {
         let count = port.backends.len();
-        let total = self.total + count;
+        let new_count = self.count_with_duplicates + count;
 
-        // Finding the shared backends is costly, so `self.distinct`, the set of backends without duplicates, is built
-        // only once they no longer fit without sharing.
-        let fits_without_sharing = self.distinct.is_none() && total < capacity;
+        // Finding the shared backends is costly. Skip that for as long as the backends fit even with their duplicates.
+        let fits_without_sharing = self.deduplicated.is_none() && new_count < capacity;
         if fits_without_sharing {
             self.pending.ports.push((port.protocol, Arc::clone(&port.backends)));
         } else {
-            // `total` counts a shared backend once per port, and has its own, higher limit.
-            let fits = total < MAX_SHARING_FACTOR * capacity
+            // The count with duplicates has its own, higher limit.
+            let fits = new_count < MAX_SHARING_FACTOR * capacity
                 && self.reserve_distinct(port, committed_ports, capacity);
             if !fits {
                 return false;
             }
         }
 
-        self.total = total;
-        self.pending.total += count;
+        self.count_with_duplicates = new_count;
+        self.pending.count_with_duplicates += count;
         true
     }
 
-    /// Reserves eBPF map entries for those backends of `port` that no other port uses. Returns false if they do not fit
-    /// into `capacity`. The first call builds the set of all backends in use, from `committed_ports` and the pending
-    /// ports.
+    /// Reserves eBPF map entries for those backends of `port` that no other port uses. Returns false unless the number
+    /// of entries stays below `capacity`. The first call builds the set of all backends in use, from `committed_ports`
+    /// and the pending ports.
     fn reserve_distinct(
         &mut self,
         port: &LoadBalancer,
         committed_ports: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
         capacity: usize,
     ) -> bool {
-        let distinct = self
-            .distinct
+        let deduplicated = self
+            .deduplicated
             .get_or_insert_with(|| self.pending.collect_backends_in_use(committed_ports));
         let added: Vec<BackendKey> = backend_keys(port.protocol, &port.backends)
-            .filter(|key| !distinct.contains(key))
+            .filter(|key| !deduplicated.contains(key))
             .collect();
-        if distinct.len() + added.len() >= capacity {
+        if deduplicated.len() + added.len() >= capacity {
             return false;
         }
 
-        // The first set has all backends in use. The pending one has only this Service's additions, for a rollback.
-        distinct.extend(&added);
-        self.pending.distinct.extend(added);
+        // Also remember this Service's additions, for a rollback.
+        deduplicated.extend(&added);
+        self.pending.added_keys.extend(added);
         true
     }
 
@@ -251,12 +260,11 @@ impl Backends {
             return;
         }
 
-        // `total` counts a backend once per port. The set of `distinct` backends exists only once room has become
-        // scarce.
-        self.total -= pending.total;
-        if let Some(distinct) = &mut self.distinct {
-            for key in &pending.distinct {
-                distinct.remove(key);
+        self.count_with_duplicates -= pending.count_with_duplicates;
+        // This set is built only when room becomes scarce.
+        if let Some(deduplicated) = &mut self.deduplicated {
+            for key in &pending.added_keys {
+                deduplicated.remove(key);
             }
         }
     }
@@ -264,8 +272,9 @@ impl Backends {
 
 impl Pending {
     /// Returns the set of all backends in use: those of the `committed_ports`, and those of `self.ports`, which belong
-    /// to the Service that is being added. Notes the backends that only this Service has in `self.distinct`, so that
-    /// they can be rolled back.
+    /// to the Service that is being added.
+    ///
+    /// Backends that no committed port uses are also added to `self.added_keys`, so that they can be rolled back.
     fn collect_backends_in_use(
         &mut self,
         committed_ports: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
@@ -281,7 +290,7 @@ impl Pending {
         for (protocol, backends) in &self.ports {
             for key in backend_keys(*protocol, backends) {
                 if in_use.insert(key) {
-                    self.distinct.push(key);
+                    self.added_keys.push(key);
                 }
             }
         }
@@ -307,9 +316,10 @@ mod tests {
             let service = Service { ports: vec![port.clone()], ..Service::default() };
             (0..count).map(|it| (name(it), Arc::new(service.clone()))).collect()
         };
-        let frontends =
-            |count| for_services(&limits, Some((&services(count), &Slices::default()))).frontends;
-        assert_eq!(for_services(&limits, None), default_limits(&limits));
+        let frontends = |count| {
+            limits_for_services(&limits, Some((&services(count), &Slices::default()))).frontends
+        };
+        assert_eq!(limits_for_services(&limits, None), default_limits(&limits));
         assert_eq!(
             [10, 1536, 1537].map(frontends),
             [DEFAULT_FRONTENDS, DEFAULT_FRONTENDS, 2 * DEFAULT_FRONTENDS]
@@ -343,9 +353,10 @@ mod tests {
 
     #[test]
     fn an_agent_that_balances_nothing_has_minimal_limits() {
-        let [idle, balancing] = [false, true].map(|it| for_api_servers(&Limits::default(), it));
+        let [idle, balancing] =
+            [false, true].map(|it| limits_without_services(&Limits::default(), it));
         let sizes = |it: &Limits| [it.frontends, it.backends, it.flows, it.half_open, it.nat];
-        assert_eq!(sizes(&idle), [UNUSED_ENTRIES; 5]);
+        assert_eq!(sizes(&idle), [MINIMAL_MAP_SIZE; 5]);
         assert!(sizes(&balancing).iter().all(|size| *size >= 1024));
         // Otherwise the tables without a limit, such as that of fragments, start at their full size.
         assert!(idle.grows);

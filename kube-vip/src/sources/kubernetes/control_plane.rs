@@ -147,8 +147,9 @@ fn vip_record(manager: &Manager, host: &Host, election: &Election, address: &IpA
 /// Builds the VRRP election for the control plane's `vips`. It tracks `local_server`, the address and health check of
 /// this node's API server.
 ///
-/// With preemption, a node whose API server is down gets the lowest priority. Without preemption that would not move
-/// the VIP, so the tracker has weight 0, which makes the node ineligible.
+/// With preemption, a node whose API server is down gets the lowest priority. Without preemption, a lower priority
+/// would not move the VIP. The node must then leave the election instead, which a tracker requests with the special
+/// weight 0.
 fn vrrp(
     group: &Group,
     vips: &[IpAddr],
@@ -158,7 +159,7 @@ fn vrrp(
         let can_preempt = group.preempt_delay.is_some();
         Tracker {
             name: "API server".to_owned(),
-            // Without `held`, each probe closes its connection instead of keeping it open until the next.
+            // Close the connection after each probe (`held: false`).
             target: Tracked::Server(address, HealthCheck { held: false, ..check }),
             weight: if can_preempt { -i16::from(group.priority) } else { 0 },
         }
@@ -362,8 +363,8 @@ fn load_balancer(manager: &Manager, host: &Host, nodes: &Nodes) -> Option<LoadBa
     Some(LoadBalancer {
         forwarding: balancer.forwarding,
         health_check: Some(Box::new(check)),
-        // If the load balancer's port differs from the API servers' configured one, they may really listen on the
-        // former, as on MicroK8s. All backends then look down, so the traffic goes to this host's own listener.
+        // When all backends look down, `Keep` goes on using them, and `Local` leaves the port to a listener on this
+        // host. `Local` is for API servers that really listen on the load balancer's port, as on MicroK8s.
         all_down: if balancer.port == plane.port { AllDown::Keep } else { AllDown::Local },
         ..LoadBalancer::new("control plane".into(), Protocol::Tcp, balancer.port, backends)
     })

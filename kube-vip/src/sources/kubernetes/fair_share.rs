@@ -15,7 +15,7 @@ use super::ports::table_size;
 use crate::config::Limits;
 
 /// A Service's demand for each resource, in millionths of the capacity.
-pub(super) type Need = [u64; 5];
+pub(super) type Shares = [u64; 5];
 
 /// Counts of addresses, ports, backends, source ranges and extra Maglev slots.
 pub(super) type Amounts = [usize; 5];
@@ -26,9 +26,19 @@ pub(super) const ADDRESSES: usize = 0;
 /// The index of backends in [`Amounts`].
 pub(super) const BACKENDS: usize = 2;
 
-/// The total capacity of each resource.
+/// Returns the capacity of each limited resource: addresses, frontends, backends, source ranges, and Maglev table slots
+/// beyond the default size.
 pub(super) fn totals(limits: &Limits) -> Amounts {
-    [LEASES, limits.frontends as usize, capacity::for_pods(limits), RANGES, MAX_EXTRA_SLOTS]
+    let max_addresses = LEASES;
+    let max_frontends = limits.frontends as usize;
+    let max_source_ranges = RANGES;
+    [
+        max_addresses,
+        max_frontends,
+        capacity::max_pod_backends(limits),
+        max_source_ranges,
+        MAX_EXTRA_SLOTS,
+    ]
 }
 
 /// Returns the share of each limited resource, such as ports and backends, that a Service with `vip_count` addresses
@@ -38,10 +48,12 @@ pub(super) fn required_share(
     vip_count: usize,
     slices: &[Arc<Slice>],
     limits: &Limits,
-) -> Need {
+) -> Shares {
     let demand = demand(service, vip_count, slices);
-    let totals = totals(limits);
-    std::array::from_fn(|kind| demand[kind] as u64 * 1_000_000 / totals[kind].max(1) as u64)
+    let capacity = totals(limits);
+    std::array::from_fn(|resource| {
+        demand[resource] as u64 * 1_000_000 / capacity[resource].max(1) as u64
+    })
 }
 
 /// Returns an upper bound on the limited resources that a Service with `vip_count` addresses uses: VIPs, frontends,
@@ -68,9 +80,9 @@ pub(super) fn demand(service: &Service, vip_count: usize, slices: &[Arc<Slice>])
 /// within a namespace is preserved.
 pub(super) fn fair_order<'a>(
     services: &[(&'a Name, &'a Arc<Service>)],
-    need: impl Fn(&Name, &Service) -> Need,
+    need: impl Fn(&Name, &Service) -> Shares,
 ) -> Vec<(&'a Name, &'a Arc<Service>)> {
-    let mut by_namespace: HashMap<&str, Need> = HashMap::new();
+    let mut by_namespace: HashMap<&str, Shares> = HashMap::new();
     let mut ranked = Vec::with_capacity(services.len());
     for &(name, service) in services {
         let shares = by_namespace.entry(&name.namespace).or_default();

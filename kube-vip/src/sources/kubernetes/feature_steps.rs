@@ -55,11 +55,11 @@ pub(super) struct FeatureSteps {
 }
 
 impl FeatureSteps {
-    /// Prepares all Services for evaluation. Reverts edits that are evidently mistakes, and resolves the requests for
-    /// DHCP and VLANs, for which `network_context` is needed.
+    /// Prepares all Services for evaluation. Reverts edits that have made a served Service's annotations unusable, such
+    /// as a mistyped interface. Then resolves the requests for DHCP and VLANs, using `network_context`.
     ///
-    /// An optional feature may need an address of its own, given the `feature_inputs`. It gets a placeholder Service in
-    /// the agent's `namespace` that requests the address.
+    /// Some optional features need an address for themselves; `feature_inputs` decides which. Each gets a placeholder
+    /// Service in the agent's `namespace` that requests the address.
     pub(super) fn resolve(
         &mut self,
         all: &Services,

@@ -17,7 +17,7 @@ use crate::settings::{Manager, resolve};
 use crate::sources::dns::Names;
 
 /// This node's addresses.
-const OWN: [IpAddr; 2] = [
+const OWN_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1)),
 ];
@@ -38,7 +38,7 @@ static MANAGER: LazyLock<Manager> = LazyLock::new(|| {
 });
 
 /// The configuration before any Node is known.
-static CONFIG_WITHOUT_NODES: LazyLock<Config> = LazyLock::new(|| without_services(&Nodes::new()));
+static CONFIG_WITHOUT_NODES: LazyLock<Config> = LazyLock::new(|| base_config(&Nodes::new()));
 
 /// Fuzz target. Applies each line of `bytes` to a model cluster as a Kubernetes API object, and asserts after each that
 /// evaluating the Services with and without the cache gives the same result.
@@ -50,15 +50,16 @@ pub fn cluster(bytes: &[u8]) {
     let mut cached = evaluate(&cluster, base.clone(), &mut cache);
 
     for object in bytes.split(|byte| *byte == b'\n') {
-        // The change counter shows afterwards which EndpointSlices this object has changed. `hear` applies the object.
+        // Remember the change counter, to find out afterwards which EndpointSlices this object has changed.
         let slice_counter = cluster.slices.changes();
+        // Apply the object as if a watch had delivered it.
         let was_applied = cluster.hear(object);
         if !was_applied {
             continue;
         }
         if cluster.nodes != nodes {
             nodes.clone_from(&cluster.nodes);
-            base = without_services(&nodes);
+            base = base_config(&nodes);
         }
 
         // Update the cached result, by the fast path for endpoint changes if possible.
@@ -97,11 +98,13 @@ fn apply_endpoint_changes(
     Some(ports)
 }
 
-/// Builds the base configuration, which no Node object may cause to fail.
-fn without_services(nodes: &Nodes) -> Config {
+/// Builds the configuration without Services. Panics if that fails, because no content of a Node object may cause an
+/// error.
+fn base_config(nodes: &Nodes) -> Config {
     let manager = &*MANAGER;
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
-    let host = Host { interface: "eth0".to_owned(), addresses: OWN.to_vec(), device: None };
+    let host =
+        Host { interface: "eth0".to_owned(), addresses: OWN_ADDRESSES.to_vec(), device: None };
 
     let config = control_plane::config(manager, vips, &host, nodes);
     let mut config = config.unwrap_or_else(|error| panic!("{error}"));

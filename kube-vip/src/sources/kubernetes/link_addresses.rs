@@ -81,7 +81,7 @@ fn is_neighbour(links: &Links, address: IpAddr) -> bool {
     subnets(links).any(|subnet| subnet.contains(&address) && subnet.addr() != address)
 }
 
-/// All interfaces' addresses, except those without a subnet.
+/// Returns the addresses of all interfaces with their prefix lengths, except /32, /128, loopback and link-local ones.
 pub(super) fn subnets(links: &Links) -> impl Iterator<Item = &IpNet> {
     links.values().flat_map(|link| &link.addresses).filter(|address| is_network(address))
 }

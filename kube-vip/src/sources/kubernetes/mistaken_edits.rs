@@ -141,7 +141,7 @@ fn check_interface_exists(
     }
 
     for subnet in link_addresses::subnets(links) {
-        if addresses::in_status(service).any(|vip| subnet.contains(&vip)) {
+        if addresses::ips_in_status(service).any(|vip| subnet.contains(&vip)) {
             let why = missing_interface(interface, links);
             return Err(ServiceCondition::new("InterfaceRefused", why));
         }

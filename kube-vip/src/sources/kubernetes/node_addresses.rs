@@ -80,7 +80,7 @@ impl Corrector {
                     continue;
                 };
                 match services {
-                    // Until the Services are known, `reported` may be a VIP. It is replaced only provisionally.
+                    // Until the Services are known, `reported` may be a VIP. Replace it, but do not remember that.
                     None => node.addresses[index] = own_address,
                     Some(services) if is_service_address(services, reported) => {
                         warn!(
@@ -104,10 +104,11 @@ impl Corrector {
         node: &Node,
         reported: IpAddr,
     ) -> Option<IpAddr> {
-        // Agents publish their addresses in an annotation. If this agent has not done so yet, its interfaces tell.
+        // Agents publish their addresses in an annotation. Until this agent has done so, use those of its own uplink.
+        // That list is empty if this host has the `reported` address.
         let mut agent_addresses = peer_annotation::node_addresses(node);
         if agent_addresses.is_empty() && name == self.local.name {
-            agent_addresses = self.local.replacements_for(reported);
+            agent_addresses = self.local.uplink_addresses_unless_assigned(reported);
         }
 
         if agent_addresses.contains(&reported) {
@@ -118,11 +119,12 @@ impl Corrector {
 }
 
 impl LocalNode {
-    /// Returns the addresses that could replace the one that the kubelet has `reported` for this node: those of the
-    /// uplink that have a subnet. Returns none if this host really has the reported address.
+    /// Returns the uplink's addresses, except /32, /128, loopback and link-local ones. They are the candidates to
+    /// replace the address that the kubelet has `reported` for this node. Returns none if this host really has that
+    /// address.
     ///
     /// The host may lack that address because it was a VIP, which a stopping agent has handed over to another node.
-    fn replacements_for(&self, reported: IpAddr) -> Vec<IpAddr> {
+    fn uplink_addresses_unless_assigned(&self, reported: IpAddr) -> Vec<IpAddr> {
         let links = self.links.borrow();
         let is_assigned =
             links.values().flat_map(|link| &link.addresses).any(|net| net.addr() == reported);

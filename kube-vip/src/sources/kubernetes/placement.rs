@@ -6,7 +6,7 @@ use kube_vip_kubernetes::lease::{self, LeaseName};
 use kube_vip_kubernetes::services::{Name, Service};
 
 use crate::config::{Announce, VipInterface};
-use crate::settings::Services;
+use crate::settings::Services as ServiceSettings;
 
 /// Picks the Lease for `vip` among the `leases` that all Services share; `None` means the agent's default Lease. The
 /// choice depends only on the address, so nodes agree even while they see different Services.
@@ -17,7 +17,11 @@ pub(super) fn common_lease(leases: &[Option<LeaseName>], vip: &IpAddr) -> Option
 }
 
 /// The Service's own Lease, if it uses per-Service election.
-pub(super) fn own_lease(rules: &Services, name: &Name, service: &Service) -> Option<LeaseName> {
+pub(super) fn own_lease(
+    rules: &ServiceSettings,
+    name: &Name,
+    service: &Service,
+) -> Option<LeaseName> {
     if !has_own_election(rules, service) {
         return None;
     }
@@ -27,7 +31,7 @@ pub(super) fn own_lease(rules: &Services, name: &Name, service: &Service) -> Opt
 }
 
 /// Whether the Service's addresses are elected with a Lease of their own, instead of one that all Services share.
-pub(super) fn has_own_election(rules: &Services, service: &Service) -> bool {
+pub(super) fn has_own_election(rules: &ServiceSettings, service: &Service) -> bool {
     let is_requested =
         rules.elect_on_demand && service.annotations.is_on("forcePerServiceElection");
     let follows_pods = service.policy == "Local" && service.annotations.is_on("follow-pods");
@@ -43,8 +47,9 @@ pub(super) fn annotated_lease(name: &Name, service: &Service) -> Option<LeaseNam
     LeaseName::new(text, None, &name.namespace).ok()
 }
 
-/// The interface for a Service's addresses; `None` means the first uplink.
-pub(super) fn interface(rules: &Services, service: &Service) -> Option<VipInterface> {
+/// Returns the interface for a Service's addresses: the one in its annotation, or else the one in the settings. `None`
+/// means the agent's main interface. In WireGuard mode the addresses belong to tunnels, so neither applies.
+pub(super) fn interface(rules: &ServiceSettings, service: &Service) -> Option<VipInterface> {
     if rules.announce == Announce::WireGuard {
         return None;
     }

@@ -50,25 +50,29 @@ pub(super) fn awaits_endpoints(rules: &Services, service: &Service, slices: &[Ar
 
 /// Whether kube-vip or the service proxy has somewhere to send the Service's connections.
 pub(super) fn has_endpoints(service: &Service, slices: &[Arc<Slice>]) -> bool {
-    slices.iter().any(|slice| slice.serves()) || unusable_endpoints(service, slices).is_some()
+    // Endpoints that kube-vip cannot use still count, because the service proxy can use them.
+    slices.iter().any(|slice| slice.serves()) || endpoints_left_to_proxy(service, slices).is_some()
 }
 
-/// The note for a Service with an annotation that only the service proxy implements.
+/// Returns the condition for a Service with an annotation that only the service proxy implements.
 pub(super) fn proxy_feature(service: &Service) -> Option<ServiceCondition> {
+    // The Service watch stores the key of such an annotation as the value of the internal entry `PROXY_FEATURE`.
     let key = service.annotations.get(Annotations::PROXY_FEATURE)?;
     let text = format!("it is left to the service proxy, because it has the annotation {key}");
+    // `waits` keeps this from being logged as a warning.
     Some(ServiceCondition { reason: ServiceCondition::DELEGATED, text, waits: true })
 }
 
 /// Whether Cilium reads the Service's source ranges as a deny list.
 pub(super) fn inverts_source_ranges(service: &Service) -> bool {
+    // The Service watch stores this key in the internal entry `PROXY_FEATURE` if Cilium's annotation is set to "deny".
     service.annotations.get(Annotations::PROXY_FEATURE)
         == Some("service.cilium.io/src-ranges-policy")
 }
 
 /// Returns the condition that leaves a Service to the service proxy (such as kube-proxy), if it has endpoints that
 /// kube-vip cannot balance to. Otherwise returns `None`.
-pub(super) fn unusable_endpoints(
+pub(super) fn endpoints_left_to_proxy(
     service: &Service,
     slices: &[Arc<Slice>],
 ) -> Option<ServiceCondition> {
@@ -80,6 +84,7 @@ pub(super) fn unusable_endpoints(
         return Some(ServiceCondition::new(ServiceCondition::DELEGATED, text.to_owned()));
     }
 
+    // Otherwise one ready or draining endpoint is enough for kube-vip to balance the Service.
     if slices.iter().any(|slice| slice.serves()) {
         return None;
     }
@@ -88,6 +93,7 @@ pub(super) fn unusable_endpoints(
     // dummy endpoint with none of the Service's port names.
     let has_placeholder =
         service.selector.is_empty() && slices.iter().any(|slice| slice.lacks_service_ports());
+    // `Room` marks a slice whose content was dropped for lack of room in the cache.
     let is_over_quota = |slice: &Arc<Slice>| slice.lacks == Some(Omission::Room);
     let cause = if has_placeholder {
         "its endpoints have none of its port names"
@@ -126,12 +132,12 @@ pub(super) fn balancer(
     let backends = backends(port, slices);
     // SCTP with a different target port is left to kube-proxy on the VIP's owner.
     let is_bypassed = remaps_sctp(protocol, port.port, &backends);
-    let (table_size, _) = table_size(service);
+    let (table_size, _parse_error) = table_size(service);
 
     LoadBalancer {
         name: match &*port.name {
             "" => name.to_string().into(),
-            port => format!("{name}:{port}").into(),
+            port_name => format!("{name}:{port_name}").into(),
         },
         protocol,
         port: port.port,
@@ -144,7 +150,8 @@ pub(super) fn balancer(
         },
         affinity_timeout: service.client_affinity.unwrap_or_default(),
         forwarding: if is_bypassed { Forwarding::Bypass } else { Forwarding::Auto },
-        // `externalTrafficPolicy: Local` guarantees that the client address is preserved.
+        // `externalTrafficPolicy: Local` guarantees that the client address is preserved. `Nobody` turns source NAT
+        // off.
         nat_source: if &*service.policy == "Local" { NatSource::Nobody } else { NatSource::Vip },
         health_check: None,
         all_down: AllDown::default(),
@@ -211,7 +218,7 @@ fn serving_backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
         _ => merged(&by_slice),
     };
 
-    // Usually no weight changes, and the list can stay shared.
+    // Ready backends already have weight 1, and terminating ones 0. Usually that is right, and the list needs no copy.
     let families = ReadyFamilies::new(&backends);
     if backends.iter().all(|backend| families.takes_connections(backend) == is_ready(backend)) {
         return backends;
@@ -232,20 +239,27 @@ fn is_ready(backend: &Backend) -> bool {
 
 /// The address families that have a ready endpoint.
 struct ReadyFamilies {
-    ipv4: bool,
-    ipv6: bool,
+    has_ready_ipv4: bool,
+    has_ready_ipv6: bool,
 }
 
 impl ReadyFamilies {
     fn new(backends: &[Backend]) -> Self {
         Self {
-            ipv4: backends.iter().any(|backend| is_ready(backend) && backend.address.is_ipv4()),
-            ipv6: backends.iter().any(|backend| is_ready(backend) && backend.address.is_ipv6()),
+            has_ready_ipv4: backends
+                .iter()
+                .any(|backend| is_ready(backend) && backend.address.is_ipv4()),
+            has_ready_ipv6: backends
+                .iter()
+                .any(|backend| is_ready(backend) && backend.address.is_ipv6()),
         }
     }
 
+    /// Whether `backend` gets new connections. As in kube-proxy, a terminating one does so only as a last resort, if
+    /// its address family has no ready backend.
     fn takes_connections(&self, backend: &Backend) -> bool {
-        let family_has_ready = if backend.address.is_ipv4() { self.ipv4 } else { self.ipv6 };
+        let family_has_ready =
+            if backend.address.is_ipv4() { self.has_ready_ipv4 } else { self.has_ready_ipv6 };
         is_ready(backend) || !family_has_ready
     }
 }

@@ -50,18 +50,19 @@ pub(crate) async fn preview_admission(
     prediction.reserved.extend(server.server().as_deref().and_then(server_address));
     prediction.reserved.extend(nodes.values().flat_map(|node| &node.addresses));
 
-    // This is no node, so there are no interfaces, no addresses on them, and no `NetworkUnavailable` condition.
+    // This command does not run on a node. So it has no interfaces, and no `NetworkUnavailable` condition
+    // (`lacks_network`).
     let links = &Links::new();
     let namespace = &rules.lease.fallback_namespace;
     let inputs = AdmissionInputs {
         rules,
         nodes,
-        published: &LinkAddresses::new(),
+        node_link_addresses: &LinkAddresses::new(),
         links,
         interface: manager.interface.as_deref().unwrap_or_default(),
         control_plane: &[],
-        server: server.server(),
-        names: &Names::new(),
+        api_server_url: server.server(),
+        dns_names: &Names::new(),
         wireguard: None,
         pools: Some(Pools { policy, manager, rules, links, namespace, lacks_network: false }),
     };
@@ -70,8 +71,9 @@ pub(crate) async fn preview_admission(
     let no_slices = Slices::default();
     let only_addresses = None;
     for service in claims.admit(services, &no_slices, &inputs, only_addresses).refused {
-        // `troubles` are the Service's conditions. One that `waits` is only temporary.
-        if let Some(refusal) = service.troubles.into_iter().find(|condition| !condition.waits) {
+        // Skip the conditions that only say that the Service is still pending.
+        let conditions = service.troubles;
+        if let Some(refusal) = conditions.into_iter().find(|condition| !condition.waits) {
             prediction.refusals.insert(service.name, refusal.text);
         }
     }
@@ -86,7 +88,7 @@ pub(crate) async fn preview(manager: &Manager, links: &Links) -> anyhow::Result<
 
     // The host's own addresses are those of its main uplink, except VIPs and /32, /128, loopback and link-local ones.
     let mut addresses = Vec::new();
-    if let Some(uplink) = links.get(&uplinks.first) {
+    if let Some(uplink) = links.get(&uplinks.main) {
         for address in &uplink.addresses {
             if is_network(address) && !vips.contains(&address.addr()) {
                 addresses.push(address.addr());
@@ -94,7 +96,6 @@ pub(crate) async fn preview(manager: &Manager, links: &Links) -> anyhow::Result<
         }
     }
 
-    // `device` is one such as `lo` that only holds addresses, if that is configured.
-    let host = Host { interface: uplinks.first, addresses, device: uplinks.device };
+    let host = Host { interface: uplinks.main, addresses, device: uplinks.address_device };
     Ok(control_plane::config(manager, vips, &host, &Nodes::default())?)
 }

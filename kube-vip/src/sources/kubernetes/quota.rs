@@ -21,7 +21,7 @@ fn entries(service: &Service) -> impl Iterator<Item = &str> {
 
 /// Returns the entries of the Service's `loadbalancerIPs` annotation that are within the quota: the first
 /// [`MAX_ENTRIES`], of which at most [`MAX_NAMES_PER_SERVICE`] may be DNS names.
-pub(super) fn annotated(service: &Service) -> impl Iterator<Item = &str> {
+pub(super) fn annotated_addresses(service: &Service) -> impl Iterator<Item = &str> {
     let mut dns_names_seen = 0;
     entries(service).take(MAX_ENTRIES).filter(move |word| {
         if !is_name(word) {
@@ -38,7 +38,7 @@ fn is_name(word: &str) -> bool {
 
 /// Returns a warning if a Service's `loadbalancerIPs` annotation has more entries or DNS names than are used.
 pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
-    // Fast path: a short list is within both limits.
+    // Fast path. The limit on names is the lower one, so a list that is no longer than that is within both limits.
     let is_short = entries(service).nth(MAX_NAMES_PER_SERVICE).is_none();
     if is_short {
         return None;
@@ -46,7 +46,7 @@ pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
 
     let entry_count = entries(service).count();
     let name_count = entries(service).filter(|word| is_name(word)).count();
-    let used = if entry_count > MAX_ENTRIES {
+    let counts_text = if entry_count > MAX_ENTRIES {
         format!("{MAX_ENTRIES} of {entry_count} addresses and names")
     } else if name_count > MAX_NAMES_PER_SERVICE {
         format!("{MAX_NAMES_PER_SERVICE} of {name_count} DNS names")
@@ -55,8 +55,8 @@ pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
     };
 
     let why = format!(
-        "only the first {used} in the annotation kube-vip.io/loadbalancerIPs are used; move \
-         the rest to other Services"
+        "only the first {counts_text} in the annotation kube-vip.io/loadbalancerIPs are used; \
+         move the rest to other Services"
     );
     Some(ServiceCondition::new("TooMany", why))
 }
@@ -81,7 +81,7 @@ mod tests {
             let annotation = requests.join(",");
             let annotations = [("loadbalancerIPs", &*annotation)].into();
             let service = Service { annotations, ..Service::default() };
-            assert_eq!(annotated(&service).count(), expected);
+            assert_eq!(annotated_addresses(&service).count(), expected);
             let found = super::excess(&service).map(|it| it.text);
             assert_eq!(found.is_some(), excess.is_some(), "{found:?}");
             assert!(found.unwrap_or_default().contains(excess.unwrap_or_default()));

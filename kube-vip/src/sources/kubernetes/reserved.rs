@@ -23,9 +23,9 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    /// Returns the addresses that no pool may allocate, besides those in the Nodes' status: the control planes' VIPs,
-    /// the API server's address, the network and broadcast addresses of this node's subnets, and the nodes' addresses
-    /// on additional interfaces.
+    /// Returns addresses that no pool may allocate: the control planes' VIPs, the API server's address, the network and
+    /// broadcast addresses of this node's subnets, and the nodes' addresses on additional interfaces. The addresses in
+    /// the Nodes' status are not included.
     pub fn addresses(&self, nodes: &watch::Receiver<Option<Nodes>>) -> Vec<IpAddr> {
         // The control plane's VIPs are given as DNS names or as addresses.
         let mut reserved = control_plane::resolved_vips(&self.manager, &self.names.borrow());
@@ -47,7 +47,8 @@ impl Reserved {
         }
 
         if let Some(nodes) = &*nodes.borrow() {
-            // Only the Nodes' current annotations count here.
+            // Read the addresses from the Nodes' annotations. There is no earlier result to fall back on for a Node
+            // without one.
             let last_known = LinkAddresses::new();
             let published = link_addresses::published(nodes, &last_known);
             reserved.extend(published.into_values().flatten());

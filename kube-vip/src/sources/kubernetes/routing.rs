@@ -76,7 +76,8 @@ pub(super) fn add(
         peerings,
         table,
         drained: read_drain_annotation(snapshot, &mut config.notices),
-        // Until the Nodes are listed, this host's load-balancing tables may differ from the others'.
+        // Routes must wait until the Nodes are listed, because until then this host's load-balancing tables may differ
+        // from the others'.
         awaits_hosts: snapshot.awaits_nodes,
         // Whether VIPs on `lo` get global instead of host scope.
         global_scope: manager.global_scope,
@@ -122,7 +123,8 @@ fn read_drain_annotation(snapshot: &Snapshot<'_>, notices: &mut Vec<String>) -> 
     is_drained
 }
 
-/// Whether the agent announces routes, or may come to.
+/// Whether the agent announces routes, or may start to do so while it runs. The latter applies if it reads MetalLB's
+/// resources, which can define BGP peers at any time.
 pub(super) fn may_route(manager: &Manager) -> bool {
     manager.mode.is_routed()
         || manager.bgp.is_some()
@@ -170,8 +172,8 @@ fn parse_secret(secret: Option<&Values>, bgp: &Bgp) -> Result<Vec<Router>, Vec<S
 /// Returns the device that control-plane VIPs are assigned to: the interface that carries their traffic
 /// (`Holding::Interface`), or a device such as `lo` that carries none (`Holding::Device`).
 ///
-/// As in Go kube-vip, routed modes default to `lo`, unless `vip_interface` is set or `manager.attaches` asks to put
-/// routed VIPs on the interface. `address_device` is set if `vip_interface` names a device without traffic.
+/// In routed modes, the setting `vip_interface` decides. If it names a device like `lo`, that is passed as
+/// `address_device`. If it is unset, the default is `lo`, as in Go kube-vip.
 pub(super) fn control_plane_vip_device(
     manager: &Manager,
     address_device: Option<&String>,
@@ -180,6 +182,7 @@ pub(super) fn control_plane_vip_device(
         return Holding::Interface;
     }
 
+    // `attaches` is the setting that assigns BGP-announced VIPs to the interface too.
     match address_device {
         Some(name) => Holding::Device(name.into()),
         None if manager.interface.is_some() || manager.attaches => Holding::Interface,
@@ -189,9 +192,9 @@ pub(super) fn control_plane_vip_device(
 
 /// Returns the device that routed Service VIPs are assigned to, if any.
 ///
-/// An assigned VIP exposes the node's own ports. So as in Go kube-vip, routed VIPs are assigned only if the setting
-/// `manager.attaches` asks for it. `address_device` is set if `vip_interface` names a device without traffic, such as
-/// `lo`.
+/// An assigned VIP exposes the node's own ports. So as in Go kube-vip, routed VIPs are assigned only if the user asks
+/// for it (`manager.attaches`). `address_device` is set if `vip_interface` names a device such as `lo`, which only
+/// holds addresses.
 pub(super) fn service_vip_device(manager: &Manager, address_device: Option<&String>) -> Holding {
     if may_route(manager) && !manager.attaches {
         return Holding::Nowhere;

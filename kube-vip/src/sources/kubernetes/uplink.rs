@@ -22,9 +22,10 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interfaces selected at startup.
 pub(super) struct Uplinks {
-    pub(super) first: String,
+    /// The main interface for VIP traffic.
+    pub(super) main: String,
     /// In routed modes, `vip_interface` if it only holds addresses, like `lo`.
-    pub(super) device: Option<String>,
+    pub(super) address_device: Option<String>,
     /// In routed modes, the default route's interface, through which replies may leave.
     pub(super) default_route: Option<String>,
 }
@@ -32,31 +33,35 @@ pub(super) struct Uplinks {
 /// Selects the uplinks, which are the interfaces that carry VIP traffic, from the settings or else from the routing
 /// table.
 ///
-/// In the result, `first` is the main uplink, and `device` a configured one such as `lo` that only holds addresses.
+/// In the result, `main` is the main uplink. `address_device` is set if `vip_interface` names another device, such as
+/// `lo`, that only holds addresses.
 pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Uplinks> {
     if !manager.mode.is_routed() {
         return Ok(Uplinks {
-            first: arp_interface(manager, links).await?,
-            device: None,
+            main: arp_interface(manager, links).await?,
+            address_device: None,
             default_route: None,
         });
     }
 
-    // In routed modes, `vip_interface` may name a device such as `lo` that only holds the addresses.
+    // In routed modes, `vip_interface` may name a device such as `lo` that only holds the addresses. With a configured
+    // name, the call below never falls back to the default route.
     let configured = match manager.interface {
         Some(_) => Some(configured_or_default_interface(manager, links).await?),
         None => None,
     };
     let default_route_index = default_route::interface().await?;
-    let default_route = find_ethernet(links, |_, link| Some(link.index) == default_route_index);
+    let default_route_interface =
+        find_ethernet(links, |_, link| Some(link.index) == default_route_index);
 
-    let first = routed_interface(manager, links, configured.as_ref(), default_route).context(
-        "vip_interface: found no Ethernet interface that reaches a router; set it explicitly",
-    )?;
+    let main = routed_interface(manager, links, configured.as_ref(), default_route_interface)
+        .context(
+            "vip_interface: found no Ethernet interface that reaches a router; set it explicitly",
+        )?;
     Ok(Uplinks {
-        first: first.clone(),
-        device: configured.filter(|name| name != first),
-        default_route: default_route.cloned(),
+        main: main.clone(),
+        address_device: configured.filter(|name| name != main),
+        default_route: default_route_interface.cloned(),
     })
 }
 
@@ -117,7 +122,9 @@ pub(super) fn is_address_only_device(name: &str, links: &Links) -> bool {
     links.get(name).is_some_and(|link| !carries_traffic(link))
 }
 
+/// Whether `link` is an Ethernet interface that can carry VIP traffic, unlike `lo` or a dummy device.
 pub(super) fn carries_traffic(link: &Link) -> bool {
+    // The MAC address is all zeros on `lo`, and on a link that has none.
     link.mac != Mac::default() && link.kind != "dummy"
 }
 

@@ -59,7 +59,8 @@ pub(super) struct ClusterWatches {
     /// The Services and the slice change counter at the last snapshot.
     last_snapshot: Option<(Services, u64)>,
     names: watch::Receiver<Names>,
-    wanted: watch::Sender<Wanted>,
+    /// The DNS names to resolve.
+    dns_requests: watch::Sender<Wanted>,
     /// Whether this agent starts without lists: it has no Services, or a VIP on which the API server may depend.
     may_start_without_lists: bool,
 }
@@ -90,18 +91,18 @@ pub(super) struct Snapshot<'a> {
 /// The changes since the last snapshot, if only Nodes, Services and endpoint slices changed.
 pub(super) struct Delta<'a> {
     /// The Services in the last snapshot.
-    pub(super) services: Services,
+    pub(super) previous_services: Services,
     /// The Services whose endpoint slices changed.
-    pub(super) slices: Vec<&'a Name>,
+    pub(super) services_with_changed_slices: Vec<&'a Name>,
 }
 
 impl<'a> Delta<'a> {
-    /// Returns what is needed to evaluate only the changes since the last snapshot. `previous` has that snapshot's
-    /// Services and its EndpointSlice change counter. Returns `None` if the changes cannot be determined.
+    /// Describes the changes since the last snapshot. `previous` has that snapshot's Services, and the value of its
+    /// EndpointSlice change counter. Returns `None` if the changes cannot be determined.
     fn since(previous: Option<(Services, u64)>, slices: Option<&'a Slices>) -> Option<Self> {
-        let (services, counter) = previous?;
+        let (previous_services, counter) = previous?;
         let changed = slices?.changed_since(counter)?;
-        Some(Self { services, slices: changed.collect() })
+        Some(Self { previous_services, services_with_changed_slices: changed.collect() })
     }
 }
 
@@ -183,7 +184,7 @@ impl ClusterWatches {
 
         let (listed_services, slices) = follow_services(server, manager, &pool_sources);
 
-        // Later stages read a version of the Services in which those of other load balancers are marked.
+        // `services` is a copy of the API server's `listed_services`, with a mark on those of other load balancers.
         let mut services = listed_services.clone();
         // `taken_leases` reports which of our usual Leases another load balancer uses.
         let (taken_sender, taken_leases) = watch::channel(TakenLeases::default());
@@ -195,7 +196,7 @@ impl ClusterWatches {
             services = Some(balancers::follow(server, identity, inputs, taken_sender));
         }
 
-        // They also read a version of the Nodes in which no Service's VIP is mistaken for a node's address.
+        // `nodes` is a copy of the `reported_nodes`, in which no Service's VIP is mistaken for a node's address.
         let nodes = match (reported_nodes.clone(), &listed_services) {
             (Some(nodes), Some(services)) => {
                 Some(node_addresses::follow(nodes, services.clone(), local))
@@ -205,8 +206,7 @@ impl ClusterWatches {
 
         let secret = follow_bgp_secret(server, manager);
         let own_node = follow_own_node(server, manager);
-        // The DNS names to resolve are sent through `wanted`.
-        let (wanted, to_resolve) = watch::channel(Wanted::new());
+        let (dns_requests, to_resolve) = watch::channel(Wanted::new());
 
         Self {
             nodes,
@@ -217,13 +217,15 @@ impl ClusterWatches {
             slices,
             own_node,
             secret,
+            // With address pools, Services must wait until the pools are known.
             needs_policy: pool_sources.config_map.is_some(),
             pools: PolicyWatch::start(server.clone(), pool_sources),
             scanned_for_selectors: Services::new(),
             last_snapshot: None,
             names: dns::follow(dns_mode(manager), to_resolve),
-            wanted,
-            // The API server may depend on a control-plane VIP. And without Services, there are none to wait for.
+            dns_requests,
+            // A control-plane VIP cannot wait for the API server, which may be reachable only through that VIP. An
+            // agent without Services has no Services to wait for.
             may_start_without_lists: manager.control_plane.is_some() || manager.services.is_none(),
         }
     }
@@ -242,12 +244,12 @@ impl ClusterWatches {
 
     /// Sets the DNS names to resolve.
     pub(super) fn resolve_names(&self, names: Wanted) {
-        send_if_changed(&self.wanted, names);
+        send_if_changed(&self.dns_requests, names);
     }
 
     /// Waits briefly for the first result of each DNS name.
     pub(super) async fn wait_for_names(&mut self) {
-        let wanted = self.wanted.borrow().clone();
+        let wanted = self.dns_requests.borrow().clone();
         let resolved =
             self.names.wait_for(|names| wanted.keys().all(|name| has_result(names, name)));
         let _ = timeout(STARTUP_TIMEOUT, resolved).await;
@@ -267,8 +269,8 @@ impl ClusterWatches {
         let is_listed = self.wait_for_lists_with_timeout(server).await;
         if !is_listed {
             let is_restored = server.saved().restore().await;
-            // Restoring fills the watches from disk. It is usable if that included the Services, or if this agent can
-            // start without them because it has a control-plane VIP or serves no Services.
+            // Restoring fills the watches from disk. Proceed if the Services were restored, or if this agent can start
+            // without them.
             if is_restored && (self.may_start_without_lists || self.has_listed_services()) {
                 self.wait_for_restored_state(server).await;
                 return;
@@ -279,7 +281,6 @@ impl ClusterWatches {
             }
         }
 
-        // `listed_services` are all Services, before those of other load balancers are marked.
         if let Some(receiver) = &self.listed_services
             && let Some(services) = &*receiver.borrow()
         {
@@ -302,15 +303,17 @@ impl ClusterWatches {
 
     /// Waits until it is known which of the listed Services belong to other load balancers.
     pub(super) async fn wait_for_other_balancers(&mut self) {
+        // `services` is the copy of `listed_services` in which those of other load balancers are marked. It cannot get
+        // a value before `listed_services` has one.
         if has_value(&self.listed_services) {
             wait_until_listed(&mut self.services).await;
         }
     }
 
     /// After saved state has been restored from disk, waits until the watches that are derived from it have a value:
-    /// the corrected Nodes, and the address pools' policy.
+    /// the Nodes (with any VIPs removed from their addresses), and the address pools' policy.
     async fn wait_for_restored_state(&mut self, server: &Access) {
-        // `nodes` is the corrected copy of `reported_nodes`, so it gets a value only if that has one.
+        // `nodes` is derived from `reported_nodes`, so it gets a value only if that has one.
         if has_value(&self.reported_nodes) {
             wait_until_listed(&mut self.nodes).await;
         }
@@ -321,8 +324,8 @@ impl ClusterWatches {
             self.needs_policy = false;
         }
 
-        // An agent with Services and no control-plane VIP keeps waiting. This returns at once if `needs_policy` is
-        // false.
+        // An agent that may not start without its lists goes on waiting, this time without a timeout. The call returns
+        // at once if `needs_policy` is false.
         if !self.may_start_without_lists {
             self.wait_for_policy().await;
         }
@@ -401,7 +404,7 @@ impl ClusterWatches {
         // Services are withheld until the address pools are known, because those may limit how they are announced.
         let awaits_policy = self.needs_policy && policy.is_none();
         let services_and_slices =
-            if awaits_policy { None } else { value(&services).zip(value(&slices)) };
+            if awaits_policy { None } else { listed_value(&services).zip(listed_value(&slices)) };
 
         // Remember the Services and the EndpointSlices' change counter, to find the next changes.
         let current =
@@ -413,26 +416,32 @@ impl ClusterWatches {
             || policy.has_changed()
             || has_changed(&own_node)
             || has_changed(&secret);
-        let delta = if affects_all { None } else { Delta::since(previous, value(&slices)) };
+        let delta = if affects_all { None } else { Delta::since(previous, listed_value(&slices)) };
 
         let snapshot = Snapshot {
-            // This node's own object counts too, or a drained node would announce routes briefly after each start.
+            // Routes also wait for this node's own Node object. Otherwise a drained node would announce them briefly
+            // after each start.
             awaits_nodes: awaits_list(&nodes) || awaits_list(&own_node),
             has_changed_nodes: has_changed(&nodes),
-            // `value` is `None` until a watch has listed its objects. The inner option is `None` if the object is
-            // missing.
-            own_node: value(&own_node).and_then(Option::as_ref),
-            secret: value(&secret).map(Option::as_ref),
+            // `own_node` is `None` if the Node is missing or not listed yet. `secret` tells those apart, and is
+            // `Some(None)` if the Secret is missing.
+            own_node: listed_value(&own_node).and_then(Option::as_ref),
+            secret: listed_value(&secret).map(Option::as_ref),
             policy: policy.as_ref().unwrap_or(&NO_POLICY),
-            ..Snapshot::new(value(&nodes).unwrap_or(&NO_NODES), services_and_slices, &dns_names)
+            ..Snapshot::new(
+                listed_value(&nodes).unwrap_or(&NO_NODES),
+                services_and_slices,
+                &dns_names,
+            )
         };
         evaluate(&snapshot, delta)
     }
 
     /// Calls `evaluate` with a copy of the current snapshot, for work that grows with the cluster.
     ///
-    /// Unlike [`Self::evaluate`], this holds no watch's lock meanwhile, and for a large cluster no worker thread of the
-    /// runtime. Otherwise a watch event would block the runtime's other thread, and with it the elections.
+    /// Unlike [`Self::evaluate`], this releases the watches' locks before the call. For a large cluster, it also hands
+    /// this thread's other tasks to another worker. Otherwise a watch event would block the runtime's other thread, and
+    /// with it the elections.
     pub(super) fn evaluate_all<T>(&mut self, evaluate: impl FnOnce(&Snapshot<'_>) -> T) -> T {
         let owned = self.evaluate(|snapshot, _| OwnedSnapshot::new(snapshot));
         let snapshot = owned.as_snapshot();
@@ -484,6 +493,8 @@ fn follow_bgp_secret(server: &Access, manager: &Manager) -> OptionalWatch<Option
     Some(secrets::follow(server.clone(), namespace, name))
 }
 
+/// Watches this node's own Node object, whose annotations can configure BGP and withdraw its routes. Returns `None` if
+/// the agent never announces routes, and so does not need it.
 fn follow_own_node(server: &Access, manager: &Manager) -> OptionalWatch<Option<OwnNode>> {
     if !routing::may_route(manager) {
         return None;
@@ -500,8 +511,8 @@ fn dns_mode(manager: &Manager) -> DnsMode {
     let serves_only_control_plane = manager.services.is_none();
     let gets_address_by_dhcp = manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
 
-    // An agent without Services may have no record of the DHCP leases, and then takes the leased addresses from DNS. If
-    // there is a DHCPv6 lease, it therefore asks for both IP versions.
+    // With `ddns`, the control plane leases its addresses by DHCP. An agent without Services may have no record of
+    // those leases, and reads the addresses from DNS instead. With DHCPv6, it needs the answers of both IP versions.
     if serves_only_control_plane && gets_address_by_dhcp && manager.dhcp.families.ipv6 {
         return DnsMode::Dual;
     }
@@ -535,7 +546,8 @@ async fn wait_until_listed<T>(receiver: &mut OptionalWatch<T>) {
 /// The borrowed value of an [`OptionalWatch`].
 type OptionalRef<'a, T> = Option<watch::Ref<'a, Option<T>>>;
 
-fn value<'a, T>(borrowed: &'a OptionalRef<'_, T>) -> Option<&'a T> {
+/// Returns the content of a watch, or `None` if the watch is disabled or has not listed its objects yet.
+fn listed_value<'a, T>(borrowed: &'a OptionalRef<'_, T>) -> Option<&'a T> {
     borrowed.as_ref()?.as_ref()
 }
 
@@ -543,6 +555,7 @@ fn has_changed<T>(borrowed: &OptionalRef<'_, T>) -> bool {
     borrowed.as_ref().is_some_and(watch::Ref::has_changed)
 }
 
+/// Whether a watch is enabled (the outer option), but has not listed its objects yet (the inner one).
 fn awaits_list<T>(borrowed: &OptionalRef<'_, T>) -> bool {
     borrowed.as_ref().is_some_and(|value| value.is_none())
 }

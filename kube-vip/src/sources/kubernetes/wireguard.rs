@@ -59,12 +59,12 @@ pub(super) struct SavedTunnels {
 
 /// In WireGuard mode, registers the tunnels as a required part of the state that the agent saves on disk, because no
 /// Service can be served without them. Returns the handle of that part.
-pub(super) fn saved(server: &Access, manager: &Manager) -> Option<Part<SavedTunnels>> {
-    if manager.wireguard_namespace.is_some() {
-        Some(Part::required(server.saved(), "wireguard"))
-    } else {
-        None
-    }
+pub(super) fn register_saved_tunnels(
+    server: &Access,
+    manager: &Manager,
+) -> Option<Part<SavedTunnels>> {
+    let is_wireguard_mode = manager.wireguard_namespace.is_some();
+    if is_wireguard_mode { Some(Part::required(server.saved(), "wireguard")) } else { None }
 }
 
 /// Spawns a task that polls the Secret with the WireGuard tunnels, and returns a channel with the result. Outside
@@ -83,13 +83,13 @@ pub(super) async fn follow(
     };
 
     let mut reader = Reader::new(server, manager, namespace, networks, saved);
-    // `saved` has a value already if the agent has loaded its saved state from disk.
-    let is_restored = reader.restore();
+    // The reader finds saved tunnels only if the agent has already loaded its state from disk.
+    let is_restored = reader.use_saved_tunnels();
     if !is_restored {
         let is_read = reader.read().await;
-        // Without the API server, load that state from disk. This fills `saved`, so the reader can try again.
+        // If the API server does not answer, load the agent's state from disk, and let the reader look again.
         if !is_read && server.saved().exists() && server.saved().restore().await {
-            reader.restore();
+            reader.use_saved_tunnels();
         }
     }
 
@@ -105,7 +105,10 @@ pub(super) async fn follow(
 }
 
 impl Input {
-    /// Whether no tunnel is known yet. Refusing all Services then would clear the statuses that other nodes serve.
+    /// Whether this agent is in WireGuard mode, but knows no tunnel yet.
+    ///
+    /// A Service without a tunnel is refused, and loses its status. Evaluating the Services in this state would
+    /// therefore clear the statuses of all of them, although other nodes may serve them.
     pub(super) fn is_pending(&self) -> bool {
         self.wireguard.as_ref().is_some_and(|wireguard| wireguard.tunnels.is_empty())
     }
@@ -118,17 +121,20 @@ impl Input {
 
         // Report a control-plane VIP that has no tunnel, unless there is already an error.
         if wireguard.errors.is_empty()
-            && let Err(missing) = check(&wireguard, config.vips.addresses())
+            && let Err(missing) = check_has_tunnels(&wireguard, config.vips.addresses())
         {
             config.notices.push(missing.text.clone());
             wireguard.errors.push(missing.text);
         }
+        // `errors` lists all problems with the Secret, including mere warnings.
         wireguard.errors.extend_from_slice(&self.warnings);
 
         config.wireguard = Some(Arc::new(wireguard));
+        // These are the tunnels' further options, by VIP.
         Arc::make_mut(&mut config.features).tunnels = self.options.clone();
 
         // Tunnels need the TC hook instead of XDP. It is used from the start, so that a failover need not switch hooks.
+        // `XdpMode::None` means that no eBPF programs are loaded.
         if config.xdp_mode != XdpMode::None {
             config.xdp_mode = XdpMode::Tc;
         }
@@ -137,15 +143,17 @@ impl Input {
     }
 
     /// Replaces the backends of the control plane's load balancer with the API servers from the `kubernetes`
-    /// EndpointSlice, since those need not run on nodes. It lists only one IP family, so the backends of the other
-    /// stay.
+    /// EndpointSlice, since those need not run on nodes.
+    ///
+    /// That slice has only one IP family. The backends of the other family are kept.
     fn replace_api_servers(&self, config: &mut Config) {
         let Some(first) = self.api_servers.first() else { return };
+        // No Services have been added yet, so the control plane's load balancer is the only one, if it is enabled.
         let [balancer] = &mut config.load_balancers[..] else { return };
 
         let published = self.api_servers.iter().map(backend);
         let other_family =
-            balancer.backends.iter().filter(|backend| backend.address.is_ipv4() != first.is_ipv4());
+            balancer.backends.iter().filter(|old| old.address.is_ipv4() != first.is_ipv4());
         balancer.backends = published.chain(other_family.copied()).collect();
     }
 }
@@ -155,7 +163,7 @@ fn backend(server: &SocketAddr) -> Backend {
 }
 
 /// Refuses addresses without a tunnel.
-pub(super) fn check<'a>(
+pub(super) fn check_has_tunnels<'a>(
     wireguard: &WireGuard,
     mut vips: impl Iterator<Item = &'a IpAddr>,
 ) -> Result<(), ServiceCondition> {
@@ -206,7 +214,7 @@ impl Reader {
 
     /// Loads the tunnels, their resolved endpoints and the API servers from the state saved on disk. Returns false if
     /// none was saved.
-    fn restore(&mut self) -> bool {
+    fn use_saved_tunnels(&mut self) -> bool {
         let Some(SavedTunnels { secret, endpoints, api_servers }) = self.saved.get() else {
             return false;
         };

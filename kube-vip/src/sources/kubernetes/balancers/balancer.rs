@@ -56,8 +56,9 @@ impl Balancer {
         })
     }
 
-    /// Whether it reads kube-vip's annotations, and writes the same statuses.
+    /// Whether this load balancer is some kube-vip, and so reads the same annotations and writes the same statuses.
     pub(super) fn is_kube_vip(&self) -> bool {
+        // `KubeVip` is Go kube-vip or an installation of this program without a name. `Installation` has a name.
         matches!(self, Self::KubeVip | Self::Installation(_))
     }
 }

@@ -11,8 +11,8 @@ use super::balancer::{Balancer, OtherBalancers, Presence, State, class_of};
 use super::identity::Identity;
 use crate::config::ServiceCondition;
 use crate::settings::Takeover;
-use crate::sources::kubernetes::addresses::in_status;
-use crate::sources::kubernetes::quota::annotated;
+use crate::sources::kubernetes::addresses::ips_in_status;
+use crate::sources::kubernetes::quota::annotated_addresses;
 use crate::status::condition::Code;
 
 pub(super) struct Filter {
@@ -26,11 +26,11 @@ pub(super) struct Filter {
     /// The marked copies of the Services that are left to other load balancers.
     left_to_others: BTreeMap<Name, Arc<Service>>,
     /// All Services, with the marked copies in place of their originals.
-    pub(super) filtered_services: Services,
+    pub(super) marked_services: Services,
 }
 
 impl Filter {
-    /// Creates a filter that decides which Services to leave to other load balancers. It knows none of either yet.
+    /// Creates a filter that decides which Services to leave to other load balancers. It starts out empty.
     pub(super) fn new(identity: Identity) -> Self {
         Self {
             identity,
@@ -39,7 +39,7 @@ impl Filter {
             awaiting_survey: BTreeSet::new(),
             listed_services: Services::new(),
             left_to_others: BTreeMap::new(),
-            filtered_services: Services::new(),
+            marked_services: Services::new(),
         }
     }
 
@@ -76,11 +76,12 @@ impl Filter {
         self.rebuild_filtered_services();
     }
 
-    /// Returns which of the two election Leases, for serving Services and for allocating addresses, belong to Go
-    /// kube-vip or its cloud provider.
+    /// Returns which of our two election Leases are needed by Go kube-vip or its cloud provider. One Lease elects the
+    /// node that serves Services, and the other the one that allocates addresses.
     pub(super) fn taken_leases(&self) -> TakenLeases {
         let kube_vip = self.competitors.get(&Balancer::KubeVip);
         TakenLeases {
+            // `has_our_lease` means that Go kube-vip uses the Lease that we would use for Services.
             services: kube_vip.is_some_and(|presence| presence.has_our_lease),
             allocator: kube_vip.is_some()
                 || self.competitors.contains_key(&Balancer::CloudProvider),
@@ -96,19 +97,20 @@ impl Filter {
 
     /// Rebuilds the list of all Services, in which those that are left to other load balancers carry a mark.
     fn rebuild_filtered_services(&mut self) {
-        self.filtered_services = self.listed_services.clone();
-        self.filtered_services.extend(self.left_to_others.clone());
+        self.marked_services = self.listed_services.clone();
+        self.marked_services.extend(self.left_to_others.clone());
     }
 
-    /// Whether a changed Service must wait for a survey, which is a search for other load balancers, because it may
-    /// belong to one that is not known yet. `is_survey_outdated` says that one may have been installed since the last
-    /// search.
+    /// Whether a changed Service may belong to a load balancer that is not known yet. Such a Service must wait for the
+    /// next survey (a search for other load balancers).
+    ///
+    /// `is_survey_outdated` says that a load balancer may have been installed since the last survey.
     fn needs_survey(&self, old: Option<&Service>, new: &Service, is_survey_outdated: bool) -> bool {
         if !self.identity.selects(new) {
             return false;
         }
 
-        // Another load balancer has written the status. A survey is needed if it has only just done so, and is unknown.
+        // If another load balancer has just written the status, a survey is needed unless that writer is known.
         if let Some(writer) = self.identity.foreign_status_writer(new) {
             let old_writer = old.and_then(Balancer::of_status);
             let is_new_writer = old_writer.as_ref() != Some(&writer);
@@ -141,19 +143,20 @@ impl Filter {
     }
 
     /// Returns the code and message that say why this installation must leave a Service to another load balancer, at
-    /// least for now. Returns `None` if it may serve the Service.
+    /// least for now. Returns `None` if no other load balancer stands in the way.
     fn reason_to_leave(&self, name: &Name, service: &Service) -> Option<(Code, String)> {
         // A survey is a search of the cluster for other load balancers.
         let awaits_survey = self.awaiting_survey.contains(name);
         if self.competitors.is_empty() && !awaits_survey {
             return None;
         }
+        // There is nothing to leave if we would not serve the Service anyway, or already hold one of its addresses.
         if !self.identity.selects(service) || self.has_address_we_hold(service) {
             return None;
         }
 
-        // `filtered_services` is this filter's last output. `presence` is what is known about the other `balancer`.
-        let was_already_served = was_served(&self.filtered_services, name, service);
+        let last_published = &self.marked_services;
+        let was_already_served = was_served(last_published, name, service);
         let Some((balancer, presence)) = self.competitor_for(service) else {
             if awaits_survey && !was_already_served {
                 let text = "checking whether another load balancer takes it";
@@ -167,25 +170,26 @@ impl Filter {
             return None;
         }
 
-        // Go kube-vip, the older implementation, announces the addresses in its annotation even if another controller
-        // writes the status. Agents that replace it do the same.
+        // Go kube-vip, the older implementation, announces the addresses in the `loadbalancerIPs` annotation
+        // (`has_own_addresses`) even if another controller writes the status. Agents that replace it do the same.
         if self.identity.may_replace_go_kube_vip()
             && !balancer.is_kube_vip()
             && service.has_own_addresses()
         {
             return None;
         }
-        Some(self.explain_leaving(service, presence))
+        Some(self.describe_left_service(service, presence))
     }
 
-    /// Whether even the Services that these agents already serve must go to the competing load `balancer`.
+    /// Whether we must hand even the Services that we already serve to another load `balancer`. `presence` is what is
+    /// known about that load balancer.
     ///
-    /// That applies to a Go kube-vip (the older implementation) that uses the same Leases, once it is more than
-    /// suspected to run. It has been holding those Leases, so these agents were only its standbys.
-    fn must_hand_back(&self, balancer: &Balancer, competitor: &Presence) -> bool {
-        let shares_leases = competitor.has_our_lease
+    /// That applies to a Go kube-vip (`Balancer::KubeVip`) that uses the same Leases as we do, because we were only its
+    /// standbys. A mere suspicion that it runs is not enough.
+    fn must_hand_back(&self, balancer: &Balancer, presence: &Presence) -> bool {
+        let shares_leases = presence.has_our_lease
             || (self.identity.may_replace_go_kube_vip() && *balancer == Balancer::KubeVip);
-        shares_leases && competitor.state != State::Suspected
+        shares_leases && presence.state != State::Suspected
     }
 
     /// Whether an agent of this installation holds one of the Service's addresses, either from its status or from its
@@ -195,8 +199,8 @@ impl Filter {
             return false;
         }
 
-        let requested = annotated(service).filter_map(|address| address.parse().ok());
-        let mut addresses = in_status(service).chain(requested);
+        let requested = annotated_addresses(service).filter_map(|address| address.parse().ok());
+        let mut addresses = ips_in_status(service).chain(requested);
         addresses.any(|address| self.addresses_we_hold.contains(&address))
     }
 
@@ -225,7 +229,7 @@ impl Filter {
 
     /// Returns the condition code and the user's message for a Service that is left to the load balancer `competitor`.
     /// The message says how to let kube-vip take over.
-    fn explain_leaving(&self, service: &Service, competitor: &Presence) -> (Code, String) {
+    fn describe_left_service(&self, service: &Service, competitor: &Presence) -> (Code, String) {
         const HOW_TO_TAKE_OVER: &str = "repeat `kube-vip manifest install` with --takeOver (Helm: --set \
                                env.svc_takeover=true)";
         let name = &competitor.name;
@@ -252,6 +256,8 @@ impl Filter {
                 );
 
                 let own_class = &self.identity.rules.class.name;
+                // A Service that has no address yet can also reach us through our class, if the competitor ignores that
+                // class.
                 if service.ingress.is_empty() && !competitor.classes.contains(own_class) {
                     text += &format!("; or recreate it with loadBalancerClass: {own_class}");
                 }
@@ -275,19 +281,20 @@ pub(crate) fn is_left_to_other_balancer(service: &Service) -> bool {
 }
 
 /// The condition that explains why a Service is left to another load balancer; `None` if it is not. The filter has
-/// stored its code and message as annotations on the agent's own copy of the Service.
+/// stored the code (`LEFT_REASON`) and the message (`LEFT_MESSAGE`) as annotations on the agent's own copy of the
+/// Service.
 pub(crate) fn condition(service: &Service) -> Option<ServiceCondition> {
     let code = Code::from_name(service.annotations.get(Annotations::LEFT_REASON)?);
     let text = service.annotations.get(Annotations::LEFT_MESSAGE)?.to_owned();
 
-    // A condition that `waits` is normal and causes no warning. Only a stopped load balancer needs attention.
+    // Only a stopped load balancer deserves a warning. Setting `waits` suppresses the warning.
     let is_normal = code != Code::OtherBalancerStopped;
     Some(ServiceCondition { reason: code.name(), text, waits: is_normal })
 }
 
 /// The addresses in a Service's status, and those that it names. Go kube-vip writes no status before it has endpoints.
 pub(crate) fn claimed_addresses(service: &Service) -> BTreeSet<IpAddr> {
-    let words = annotated(service).chain(service.address.as_deref());
+    let words = annotated_addresses(service).chain(service.address.as_deref());
     let named = words.filter_map(|word| word.parse::<IpAddr>().ok());
-    in_status(service).chain(named).map(|address| address.to_canonical()).collect()
+    ips_in_status(service).chain(named).map(|address| address.to_canonical()).collect()
 }

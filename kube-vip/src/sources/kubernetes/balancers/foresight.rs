@@ -57,26 +57,25 @@ pub(crate) async fn predict_other_balancers(
     let mut tracker = Tracker::default();
     if identity.takeover == Takeover::Requested {
         // With a takeover, agents forget a load balancer seconds after it has stopped, so the record is ignored.
-        survey.record = SharedRecord::default();
+        survey.shared_record = SharedRecord::default();
     }
     update_tracker(identity, &mut tracker, &filter, &mut cluster, &survey);
 
-    // `balancers` are those found just now, and `competitors` those that take Services. A competitor that is only
-    // remembered is marked as stopped, and added to `balancers`.
-    let mut balancers = SurveyAnalysis::new(identity, &cluster, &survey).detected_balancers();
+    // Competitors are the load balancers that take Services. They include ones that are only in the shared record.
+    let mut all_balancers = SurveyAnalysis::new(identity, &cluster, &survey).detected_balancers();
     filter.competitors = tracker.balancers();
-    add_unseen_as_stopped(&mut filter.competitors, &mut balancers);
+    add_unseen_as_stopped(&mut filter.competitors, &mut all_balancers);
 
     // Decide for each Service whether it is left to another load balancer.
     filter.listed_services = cluster.services;
     filter.addresses_we_hold = survey.addresses_we_hold;
     filter.filter_all_services();
 
-    Ok(summarize(identity, filter, balancers))
+    Ok(summarize(identity, filter, all_balancers))
 }
 
-/// Finds the competing load balancers that agents only remember from earlier, because the latest search has not
-/// `detected` them. Marks them as stopped, and adds them to `detected`.
+/// Marks each of the `competitors` as stopped if the latest search has not `detected` it. Then copies those entries
+/// into `detected`, so that the report lists them too.
 fn add_unseen_as_stopped(competitors: &mut OtherBalancers, detected: &mut OtherBalancers) {
     for (balancer, competitor) in competitors {
         if !detected.contains_key(balancer) {
@@ -90,8 +89,7 @@ fn add_unseen_as_stopped(competitors: &mut OtherBalancers, detected: &mut OtherB
 /// Builds the prediction for `kube-vip preflight` from a `filter` that has decided which Services are left to other
 /// load balancers. `balancers` are all that were found, whether or not they compete for Services.
 fn summarize(identity: &Identity, filter: Filter, balancers: OtherBalancers) -> BalancerPrediction {
-    // The filter's output has all Services too, but annotates those that are left to other load balancers.
-    let already_served =
+    let with_address_we_hold =
         filter.listed_services.iter().filter(|(_, service)| filter.has_address_we_hold(service));
     let own_class = &identity.rules.class.name;
     // If another load balancer takes the Services without a class, a Service needs a class to reach these agents.
@@ -101,11 +99,12 @@ fn summarize(identity: &Identity, filter: Filter, balancers: OtherBalancers) -> 
         filter.competitors.values().any(|competitor| competitor.classes.contains(own_class));
 
     BalancerPrediction {
-        held: already_served.map(|(name, _)| name.clone()).collect(),
+        held: with_address_we_hold.map(|(name, _)| name.clone()).collect(),
         has_metallb: balancers.contains_key(&Balancer::Metallb),
         balancers: balancers.into_values().collect(),
         needs_class,
         is_class_taken,
-        services: filter.filtered_services,
+        // These are all Services, with a mark on those that are left to other load balancers.
+        services: filter.marked_services,
     }
 }

@@ -25,18 +25,19 @@ impl Identity {
     /// Collects the settings by which this installation tells its own Services and Leases from those of other load
     /// balancers. Returns `None` if the agent serves no Services.
     pub(crate) fn new(manager: &Manager, options: &ManagerOptions) -> anyhow::Result<Option<Self>> {
-        let Some(rules) = &manager.services else { return Ok(None) };
+        let Some(service_settings) = &manager.services else { return Ok(None) };
 
-        // `lease_name` gives a Lease without a namespace the namespace of the agent's Pod.
-        let in_own_namespace = Lease { namespace: None, ..rules.lease.clone() };
+        // This Lease only serves to find out the namespace of the agent's Pod, which `lease_name` fills in.
+        let lease_without_namespace = Lease { namespace: None, ..service_settings.lease.clone() };
 
         Ok(Some(Self {
             node: manager.node.clone(),
-            rules: rules.clone(),
+            rules: service_settings.clone(),
             installation: options.installation.clone(),
+            // Whether to take over the Services of other load balancers.
             takeover: options.takeover,
-            lease: lease_name(&rules.lease)?,
-            namespace: lease_name(&in_own_namespace)?.namespace,
+            lease: lease_name(&service_settings.lease)?,
+            namespace: lease_name(&lease_without_namespace)?.namespace,
             may_probe: manager.conflict_detection,
         }))
     }
@@ -46,8 +47,11 @@ impl Identity {
         claims::is_ours(service, &self.rules)
     }
 
-    pub(super) fn selects_class(&self, class: &str) -> bool {
-        self.rules.class.serves(Some(class).filter(|class| *class != NO_CLASS))
+    /// Whether this installation serves the `loadBalancerClass` called `name`. [`NO_CLASS`] stands for Services without
+    /// a class.
+    pub(super) fn selects_class(&self, name: &str) -> bool {
+        let class_or_none = (name != NO_CLASS).then_some(name);
+        self.rules.class.serves(class_or_none)
     }
 
     pub(super) fn has_installation_name(&self) -> bool {

@@ -26,8 +26,8 @@ pub(crate) async fn find_competing_balancers(
     // Agents that run from a manifest of Go kube-vip, the older implementation, may lack permission to list Pods.
     let mut pods = list_pods(client).await.unwrap_or_default();
 
-    // Ignore the Pods that look like Go kube-vip's (`Balancer::KubeVip`) if this installation has no name, because they
-    // may be its own. It shares its Leases with a real Go kube-vip, and notices it there instead.
+    // The Pods of an installation without a name look like Go kube-vip's (`Balancer::KubeVip`), so ignore those. A real
+    // Go kube-vip is still noticed, because it uses the same Leases.
     if installation.name().is_none() {
         pods.retain(|pod| pod.balancer != Balancer::KubeVip);
     }

@@ -39,7 +39,9 @@ pub(crate) struct TakenLeases {
 }
 
 impl TakenLeases {
+    /// Returns the value that is stored in `config`, or else that no Lease is taken.
     pub(crate) fn of(config: &crate::config::Config) -> Self {
-        config.features.data.get().copied().unwrap_or_default()
+        // `data` holds one value of each type.
+        config.features.data.get::<Self>().copied().unwrap_or_default()
     }
 }

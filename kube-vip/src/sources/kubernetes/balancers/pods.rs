@@ -103,7 +103,7 @@ fn go_kube_vip_classes(container: &Value) -> Option<Vec<String>> {
     Some(classes)
 }
 
-/// Whether a container has a setting that Go kube-vip lacks.
+/// Whether a container's manifest was written for this program. The sign is a setting that Go kube-vip lacks.
 pub(crate) fn is_own_manifest(container: &Value) -> bool {
     OWN_SETTINGS.iter().any(|(variable, flag)| setting(container, variable, flag).is_some())
 }
@@ -112,11 +112,15 @@ fn boolean_setting(container: &Value, variable: &str, flag: &str) -> Option<bool
     boolean(setting(container, variable, flag)?)
 }
 
-/// A container's setting from its environment, or else from its arguments.
-pub(crate) fn setting<'a>(container: &'a Value, variable: &str, name: &str) -> Option<&'a str> {
+/// Returns a container's setting from the environment `variable`, or else from the command-line flag `flag_name`.
+pub(crate) fn setting<'a>(
+    container: &'a Value,
+    variable: &str,
+    flag_name: &str,
+) -> Option<&'a str> {
     match items(&container["env"]).find(|entry| entry["name"] == variable) {
         Some(entry) => Some(text(&entry["value"])),
-        None => flag(container, name),
+        None => flag(container, flag_name),
     }
 }
 

@@ -47,12 +47,12 @@ pub(super) struct Survey {
     /// `None` if they cannot be listed.
     pub(super) pods: Option<Vec<BalancerPod>>,
     /// The addresses that could be probed.
-    pub(super) answers: BTreeMap<IpAddr, State>,
+    pub(super) probe_results: BTreeMap<IpAddr, State>,
     /// Each address in this installation's registry, with its Lease.
-    pub(super) registered: BTreeMap<IpAddr, LeaseName>,
+    pub(super) our_registry: BTreeMap<IpAddr, LeaseName>,
     /// Those of them that an agent holds now.
     pub(super) addresses_we_hold: BTreeSet<IpAddr>,
-    pub(super) record: SharedRecord,
+    pub(super) shared_record: SharedRecord,
 }
 
 /// Remembers earlier surveys, because only a change shows that a Lease is alive.
@@ -104,7 +104,7 @@ impl Surveyor {
         // One Lease object stores the list of other load balancers that our agents have seen.
         let mut survey = Survey { pods, ..Survey::default() };
         if let Some(record) = leases.get(&self.identity.store_lease_name(BALANCERS_STORE)) {
-            survey.record = SharedRecord::parse(&record.annotations);
+            survey.shared_record = SharedRecord::parse(&record.annotations);
         }
 
         // Another is the registry, in which our agents claim the addresses that they announce.
@@ -117,10 +117,10 @@ impl Surveyor {
         self.add_own_addresses(&mut survey, &claims, cluster).await;
 
         let candidates = SurveyAnalysis::new(&self.identity, cluster, &survey).addresses_to_probe();
-        survey.answers = self.probe(candidates).await;
+        survey.probe_results = self.probe(candidates).await;
         // `Running` means that an address has answered its probe. The answer may come from one of our own agents that
         // has claimed the address since the registry was read.
-        if survey.answers.values().any(|state| *state == State::Running) {
+        if survey.probe_results.values().any(|state| *state == State::Running) {
             self.reread_registry(&client, &mut survey).await?;
         }
         Ok(survey)
@@ -137,7 +137,7 @@ impl Surveyor {
         for registry in timeout(REQUEST_TIMEOUT, request).await??.values() {
             for claim in ownership::claims(&registry.annotations) {
                 for address in claim.addresses {
-                    survey.registered.insert(address, claim.lease.clone());
+                    survey.our_registry.insert(address, claim.lease.clone());
                 }
             }
         }
@@ -275,7 +275,7 @@ impl Surveyor {
         let mut unread_leases = BTreeSet::new();
         for claim in claims {
             for address in &claim.addresses {
-                survey.registered.insert(*address, claim.lease.clone());
+                survey.our_registry.insert(*address, claim.lease.clone());
             }
 
             if let Some((lease, _)) = survey.leases.get(&claim.lease) {
@@ -285,11 +285,10 @@ impl Surveyor {
             }
         }
 
-        // Knowing which addresses we hold matters only if another load balancer runs, or is listed in `survey.record`,
-        // where our agents store those that they have seen. Otherwise the remaining Leases, of which there may be
-        // thousands, are not worth reading.
+        // The remaining Leases may number thousands. They are worth reading only if another load balancer runs, or if
+        // our agents have listed one in their shared record.
         let competitors = SurveyAnalysis::new(&self.identity, cluster, survey).competitors();
-        let is_only_balancer = competitors.is_empty() && survey.record.is_empty();
+        let is_only_balancer = competitors.is_empty() && survey.shared_record.is_empty();
         if unread_leases.is_empty() || is_only_balancer {
             return;
         }
@@ -391,8 +390,7 @@ impl Renewal {
     /// `Stopped`.
     fn state(self, lease: &Snapshot, now: Instant) -> State {
         let duration = lease.record.duration();
-        // `unchanged_for` is measured by our own clock. `lease.age` compares `renewTime` with our wall clock, and so
-        // depends on the holder's clock too.
+        // This is measured by our own clock.
         let unchanged_for = now - self.renew_time_seen_at;
         let is_held = !lease.record.holder.is_empty();
 
@@ -400,8 +398,10 @@ impl Renewal {
             return State::Running;
         }
 
-        // A holder renews several times per duration, and a standby takes a released Lease within seconds.
+        // A live holder renews several times per duration, so half a duration is enough to see a renewal. A released
+        // Lease needs only `SILENCE_TIMEOUT`, because a standby takes it within seconds.
         let max_wait = if is_held { SILENCE_TIMEOUT.max(duration / 2) } else { SILENCE_TIMEOUT };
+        // `lease.age` compares the holder's `renewTime` with our wall clock, so allow for clock skew.
         let may_be_unexpired = lease.age < duration + MAX_CLOCK_SKEW;
         if unchanged_for < max_wait && may_be_unexpired {
             return State::Suspected;
@@ -417,6 +417,7 @@ pub(super) async fn list_pods(client: &Client) -> Result<Vec<BalancerPod>> {
     Ok(lists.iter().flatten().filter_map(pods::recognise).collect())
 }
 
+/// Pairs `address` with the local network segment on which ARP or NDP can probe it. Returns `None` if no link has one.
 fn with_segment(address: IpAddr, links: &Links) -> Option<(IpAddr, Segment)> {
     let segment = links.values().find_map(|link| Segment::of(address, link))?;
     Some((address, segment))

@@ -69,7 +69,7 @@ pub(in crate::sources::kubernetes) fn follow(
         filter: Filter::new(identity.clone()),
         tracker: Tracker::default(),
         // What the previous agent on this node knew.
-        saved: Part::inherited(server.saved(), "other-balancers"),
+        saved_competitors: Part::inherited(server.saved(), "other-balancers"),
         shared_record: store.follow(),
         last_survey_at: None,
         has_warned_of_survey: false,
@@ -94,7 +94,7 @@ struct Task {
     inputs: Inputs,
     filter: Filter,
     tracker: Tracker,
-    saved: Part<Saved>,
+    saved_competitors: Part<Saved>,
     shared_record: watch::Receiver<Option<Option<Entries>>>,
     /// When a survey last succeeded.
     last_survey_at: Option<Instant>,
@@ -120,6 +120,7 @@ impl Task {
             self.start_without_survey();
         }
 
+        // An error in the election for our Lease can also trigger a survey.
         let server = self.server.clone();
         let lease = self.identity.lease.to_string();
         loop {
@@ -151,12 +152,12 @@ impl Task {
         let covered_by_survey = self.filter.awaiting_survey.clone();
         let mut cluster = Cluster {
             services: self.filter.listed_services.clone(),
-            filtered: self.filter.filtered_services.clone(),
+            last_published: self.filter.marked_services.clone(),
             nodes: self.inputs.nodes.borrow().clone().unwrap_or_default(),
             known_balancers: self.tracker.known().cloned().collect(),
         };
 
-        let survey = match self.while_following_changes(surveyor.survey(&cluster)).await {
+        let survey = match self.while_applying_service_changes(surveyor.survey(&cluster)).await {
             Ok(survey) => survey,
             Err(error) => {
                 if !self.has_published_services() {
@@ -167,9 +168,11 @@ impl Task {
             }
         };
 
-        let edits =
+        // The tracker remembers the load balancers from one search to the next. Its changes go into the record that all
+        // agents share.
+        let record_edits =
             update_tracker(&self.identity, &mut self.tracker, &self.filter, &mut cluster, &survey);
-        self.write_shared_record(store, &edits).await;
+        self.write_shared_record(store, &record_edits).await;
 
         self.last_survey_at = Some(Instant::now());
         self.has_warned_of_survey = false;
@@ -196,7 +199,8 @@ impl Task {
     /// Publishes the Services before any search for other load balancers (a "survey") has succeeded, using what the
     /// previous agent on this node has saved.
     fn start_without_survey(&mut self) {
-        let Saved { rivals: competitors, held } = self.saved.get().unwrap_or_default();
+        let Saved { rivals: competitors, held: addresses_we_hold } =
+            self.saved_competitors.get().unwrap_or_default();
 
         // Without a previous agent nothing is known, so no Service is served until a search has succeeded. Agents that
         // may be replacing Go kube-vip, the older implementation, do not wait, because they presumably inherit its
@@ -206,7 +210,7 @@ impl Task {
             self.filter.awaiting_survey = self.filter.listed_services.keys().cloned().collect();
         }
 
-        self.filter.addresses_we_hold = held;
+        self.filter.addresses_we_hold = addresses_we_hold;
         self.set_competitors(competitors.into_iter().collect());
     }
 
@@ -214,7 +218,7 @@ impl Task {
     /// The wait is short until one has succeeded, and while a load balancer or a Service awaits confirmation.
     fn survey_delay(&self) -> Option<Duration> {
         let needs_confirmation =
-            self.tracker.has_suspicion() || !self.filter.awaiting_survey.is_empty();
+            self.tracker.has_suspected_balancer() || !self.filter.awaiting_survey.is_empty();
         if needs_confirmation || self.last_survey_at.is_none() {
             return Some(RETRY_INTERVAL);
         }
@@ -235,7 +239,7 @@ impl Task {
 
     /// Awaits `work`, and meanwhile keeps applying the changes of Services, provided that the first list of them has
     /// been published.
-    async fn while_following_changes<T>(&mut self, work: impl Future<Output = T>) -> T {
+    async fn while_applying_service_changes<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let has_published = self.has_published_services();
         loop {
@@ -247,7 +251,7 @@ impl Task {
     }
 
     /// Waits for one change, of the Services or of the record in which all agents list the other load balancers, and
-    /// applies it. Cancel safe.
+    /// applies it. The record is ignored until a search for other load balancers has succeeded. Cancel safe.
     async fn apply_next_change(&mut self) {
         tokio::select! {
             Ok(()) = self.inputs.services.changed() => self.read_services(),
@@ -266,7 +270,7 @@ impl Task {
             self.last_survey_at.is_none_or(|time| time.elapsed() > self.schedule().interval);
 
         self.filter.set_services(&services, is_survey_outdated);
-        send_if_changed(&self.output, Some(self.filter.filtered_services.clone()));
+        send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
     }
 
     /// Learns which load balancers the other agents have seen, from the record that all of them share. If that changes
@@ -290,7 +294,8 @@ impl Task {
         }
 
         let write = store.update(|annotations| SharedRecord::edit(annotations, edits));
-        let result = self.while_following_changes(write).await;
+        // Changes of Services must not wait for the write.
+        let result = self.while_applying_service_changes(write).await;
         if let Err(error) = &result
             && !self.has_failed_to_record
         {
@@ -307,21 +312,22 @@ impl Task {
     fn set_competitors(&mut self, competitors: OtherBalancers) {
         log_changes(&self.filter.competitors, &competitors);
 
-        // Our addresses serve only to distinguish our Services from a competitor's, so without one nothing is saved.
+        // The saved state calls the competitors `rivals`, and our addresses `held`. Those addresses only serve to tell
+        // our Services from a competitor's, so nothing is saved if there is no competitor.
         let mut saved = Saved::default();
         if !competitors.is_empty() {
             saved.rivals = competitors.clone().into_iter().collect();
             saved.held.clone_from(&self.filter.addresses_we_hold);
         }
-        if saved != self.saved.get().unwrap_or_default() {
-            self.saved.set(saved);
+        if saved != self.saved_competitors.get().unwrap_or_default() {
+            self.saved_competitors.set(saved);
         }
 
         self.filter.competitors = competitors;
         self.filter.filter_all_services();
         // Also publish which of our usual Leases a competitor uses, so that the agent can avoid them.
         send_if_changed(&self.taken_leases, self.filter.taken_leases());
-        send_if_changed(&self.output, Some(self.filter.filtered_services.clone()));
+        send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
     }
 }
 
@@ -351,7 +357,7 @@ pub(super) fn update_tracker(
     survey: &Survey,
 ) -> Vec<Edit> {
     let now = Instant::now();
-    tracker.merge_record(survey.record.clone(), now);
+    tracker.merge_record(survey.shared_record.clone(), now);
     cluster.known_balancers = tracker.known().cloned().collect();
 
     let competitors = SurveyAnalysis::new(identity, cluster, survey).competitors();

@@ -100,7 +100,7 @@ impl World {
 
 fn left(filter: &Filter) -> String {
     let left =
-        filter.filtered_services.iter().filter(|(_, service)| is_left_to_other_balancer(service));
+        filter.marked_services.iter().filter(|(_, service)| is_left_to_other_balancer(service));
     left.map(|(name, _)| &*name.name).collect::<Vec<_>>().join(" ")
 }
 
@@ -220,7 +220,7 @@ fn cilium_counts_as_running_unless_its_addresses_are_silent() {
     assert_eq!(world.left(UNNAMED), "new old");
     assert_eq!(world.left(GO_MANIFEST), "", "it may be the allocator");
 
-    world.survey.answers.insert(ADDRESS.parse().unwrap(), State::Stopped);
+    world.survey.probe_results.insert(ADDRESS.parse().unwrap(), State::Stopped);
     assert_eq!(world.left(UNNAMED), "");
 }
 
@@ -240,7 +240,7 @@ fn a_served_address_stays_when_another_balancer_arrives() {
     let mut filter = World::new("kube-vip", &json!({})).filter(UNNAMED);
 
     let mut later = World::new("metallb", &json!({}));
-    later.survey.answers.insert(ADDRESS.parse().unwrap(), State::Running);
+    later.survey.probe_results.insert(ADDRESS.parse().unwrap(), State::Running);
     filter.set_services(&later.cluster.services, false);
     filter.competitors = later.filter(UNNAMED).competitors;
     filter.filter_all_services();

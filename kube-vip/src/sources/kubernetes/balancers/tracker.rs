@@ -83,9 +83,9 @@ impl SurveySchedule {
         const PER_NODE: Duration = Duration::from_millis(100);
 
         let mut schedule = match takeover {
-            // The user waits for kube-vip to take the Services over, so that happens within seconds.
+            // The user has asked for a takeover and is waiting for it. Allow only a few seconds.
             Takeover::Requested => Self { interval: Duration::from_secs(1), max_missed_checks: 3 },
-            // These agents may be replacing Go kube-vip, and take over after a minute.
+            // Nobody has asked, but we run from a manifest that may be Go kube-vip's. Take over after a minute.
             Takeover::Implied => Self { interval: Duration::from_secs(10), max_missed_checks: 6 },
             // Without a takeover, the other load balancer gets five minutes.
             _ => Self { interval: Duration::from_secs(10), max_missed_checks: 30 },
@@ -100,7 +100,7 @@ struct Known {
     /// When any agent last saw it running.
     last_seen: Instant,
     /// When its entry in the record last changed.
-    last_shared: Option<Instant>,
+    shared_record_changed_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -118,7 +118,7 @@ impl Tracker {
             let has_changed = self.last_record.entries.get(balancer) != Some(entry);
             if has_changed {
                 let known = self.mark_seen(balancer.clone(), entry.presence.clone(), now);
-                known.last_shared = Some(now);
+                known.shared_record_changed_at = Some(now);
             }
         }
         self.last_record = record;
@@ -145,8 +145,9 @@ impl Tracker {
 
             // Tell the other agents, unless one of them has just done so.
             let known = self.mark_seen(balancer.clone(), presence, now);
-            let is_record_stale =
-                known.last_shared.is_none_or(|shared| now - shared >= schedule.interval / 2);
+            let is_record_stale = known
+                .shared_record_changed_at
+                .is_none_or(|shared| now - shared >= schedule.interval / 2);
             if is_record_stale {
                 edits.push((balancer, Some(known.presence.clone())));
             }
@@ -196,13 +197,17 @@ impl Tracker {
         mut presence: Presence,
         now: Instant,
     ) -> &mut Known {
-        let mut last_shared = None;
+        let mut shared_record_changed_at = None;
         if let Some(old) = self.known.remove(&balancer) {
             presence.classes.extend(old.presence.classes);
             presence.has_our_lease |= old.presence.has_our_lease;
-            last_shared = old.last_shared;
+            shared_record_changed_at = old.shared_record_changed_at;
         }
-        self.known.entry(balancer).or_insert(Known { presence, last_seen: now, last_shared })
+        self.known.entry(balancer).or_insert(Known {
+            presence,
+            last_seen: now,
+            shared_record_changed_at,
+        })
     }
 
     /// The load balancers that have been seen running.
@@ -210,7 +215,8 @@ impl Tracker {
         self.known.keys()
     }
 
-    pub(super) fn has_suspicion(&self) -> bool {
+    /// Whether some other load balancer may be running, but has not been watched for long enough to be sure.
+    pub(super) fn has_suspected_balancer(&self) -> bool {
         !self.suspected.is_empty()
     }
 

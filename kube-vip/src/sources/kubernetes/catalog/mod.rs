@@ -27,7 +27,8 @@ const MAX_INCREMENTAL_CHANGES: usize = 1024;
 pub(super) struct EvaluationInputs<'a> {
     pub(super) claims: &'a Claims,
     pub(super) admission_inputs: AdmissionInputs<'a>,
-    pub(super) holding: Holding,
+    /// The device to which routed VIPs are assigned.
+    pub(super) vip_device: Holding,
     /// The Leases that addresses are spread over.
     pub(super) leases: &'a [Option<LeaseName>],
 }
@@ -71,8 +72,8 @@ impl Catalog {
         (all, slices): (&Services, &Slices),
     ) -> ServicePorts {
         // Incremental evaluation is correct only while all Services are certain to fit into the eBPF maps.
-        let index = Index::new(config, all, slices, inputs.admission_inputs.names);
-        self.index = index.has_capacity().then_some(index);
+        let index = Index::new(config, all, slices, inputs.admission_inputs.dns_names);
+        self.index = index.services_fit_in_maps().then_some(index);
 
         // Clear the list of addresses that need re-evaluation, because this evaluation covers them all.
         inputs.claims.take_dirty_addresses();
@@ -84,7 +85,7 @@ impl Catalog {
     }
 
     /// Updates the backends of the `changed` Services from their EndpointSlices, and returns the affected ports.
-    /// Returns `None` if more than backends has changed, so that a proper evaluation is needed.
+    /// Returns `None` if more than the backends has changed, so that the Services must be evaluated again.
     pub(super) fn apply_endpoint_changes(
         &mut self,
         slices: &Slices,
@@ -92,11 +93,12 @@ impl Catalog {
     ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
         let mut ports = Vec::new();
         for name in changed {
-            ports.extend(self.cache.apply_slices(name, slices.of(name))?);
+            let changed_ports = self.cache.apply_slices(name, slices.of(name))?;
+            ports.extend(changed_ports);
         }
 
-        // `index.demand` is an upper bound on the eBPF map entries in use, so the replaced backends need not be
-        // subtracted.
+        // Add the new backends to `index.demand`, the estimate of how many eBPF map entries are in use. It is only an
+        // upper bound, so the replaced backends need not be subtracted.
         if let Some(index) = &mut self.index {
             let backends: usize = ports.iter().map(|(_, balancer)| balancer.backends.len()).sum();
             index.demand[BACKENDS] = index.demand[BACKENDS].saturating_add(backends);
@@ -105,7 +107,8 @@ impl Catalog {
     }
 
     /// Updates the last configuration and ports by evaluating only some Services again: those that `delta` shows to
-    /// have changed, those at the `dirty_addresses`, and all that share an address with them.
+    /// have changed, those at the `dirty_addresses`, and all that share an address with them. An address is dirty if a
+    /// port reservation or the result of duplicate address detection has changed for it.
     ///
     /// Returns `None` if all Services must be evaluated instead.
     pub(super) fn evaluate_incrementally(
@@ -118,14 +121,15 @@ impl Catalog {
     ) -> Option<(Config, ServicePorts)> {
         // The index maps addresses to Services. An early return drops it, and the full evaluation builds a new one.
         let mut index = self.index.take()?;
-        let dns_names = inputs.admission_inputs.names;
+        let dns_names = inputs.admission_inputs.dns_names;
 
-        // Find the affected group of Services, and make sure that the eBPF maps cannot overflow.
+        // Find the affected group of Services, and make sure that the eBPF maps cannot overflow. `demand` counts the
+        // map entries that the group needs.
         let group = index.apply_changes(all_services, delta, dirty_addresses, dns_names)?;
         let members = group.members(all_services);
         let group_demand = demand(&members, slices, dns_names);
         index.add_demand(group_demand);
-        if !index.has_capacity() {
+        if !index.services_fit_in_maps() {
             return None;
         }
 
@@ -138,7 +142,8 @@ impl Catalog {
             &mut group_cache,
             Some(&group.addresses),
         );
-        // Put the group's cache entries back, and deduct its backends from the cache's spare capacity.
+        // Put the group's cache entries back. The cache keeps its own count of free backend entries, for endpoint
+        // updates.
         self.cache.merge(group_cache, group_demand[BACKENDS]);
         self.index = Some(index);
 
@@ -170,8 +175,8 @@ impl Group {
             merged.services.set(name, new.services.get(name).cloned());
         }
 
-        // Besides its VIP settings, an address may have a rule (its nodes and routes) and a reach (further interfaces
-        // and aggregate routes).
+        // Besides its VIP settings, an address may have restrictions on nodes and routes (`rules`), and further
+        // interfaces and aggregate routes (`reaches`). `reaches()` returns a copy, which must be stored again.
         let features = Arc::make_mut(&mut merged.features);
         let mut reaches = old.features.reaches();
         for address in &self.addresses {
@@ -209,18 +214,20 @@ impl EvaluationInputs<'_> {
         cache: &mut Cache,
         only_addresses: Option<&BTreeSet<IpAddr>>,
     ) -> ServicePorts {
-        let AdmissionInputs { rules, nodes, names, pools, .. } = self.admission_inputs;
+        let AdmissionInputs { rules, nodes, dns_names, pools, .. } = self.admission_inputs;
         let admitted =
             self.claims.admit(candidates, slices, &self.admission_inputs, only_addresses);
 
+        let admitted_services = admitted.services(candidates);
         let snapshot = Snapshot {
             pools,
             draining: admitted.draining.clone(),
-            ..Snapshot::new(nodes, Some((admitted.services(candidates), slices)), names)
+            ..Snapshot::new(nodes, Some((admitted_services, slices)), dns_names)
         };
-        let vip_device = self.holding;
-        let ports = services::add(config, (rules, vip_device), self.leases, &snapshot, cache);
 
+        let ports = services::add(config, (rules, self.vip_device), self.leases, &snapshot, cache);
+
+        // Also add the refused Services, and the errors that the checks have found.
         admitted.apply_to(config);
         ports
     }
@@ -245,9 +252,11 @@ impl Index {
         index
     }
 
-    /// Updates the index from addresses to Services with the differences between the previous Services, which `delta`
-    /// has, and `all` current ones. Returns the group of Services to evaluate again: the changed ones, those at
-    /// `dirty_addresses`, and all that share an address with them.
+    /// Updates the index, which maps addresses to Services. It compares `all` current Services with the previous ones
+    /// in `delta`.
+    ///
+    /// Returns the group of Services to evaluate again: the changed ones, those at `dirty_addresses`, and all that
+    /// share an address with them.
     ///
     /// Returns `None` if all Services must be evaluated instead.
     fn apply_changes(
@@ -257,9 +266,8 @@ impl Index {
         dirty_addresses: &[IpAddr],
         dns_names: &Names,
     ) -> Option<Group> {
-        // Start with the names of the Services whose EndpointSlices have changed.
-        let mut changed_services = delta.slices.clone();
-        let old_services = &delta.services;
+        let mut changed_services = delta.services_with_changed_slices.clone();
+        let old_services = &delta.previous_services;
         // Only old addresses are added to this list. `connected_group` finds the new ones from the changed Services.
         let mut affected_addresses = dirty_addresses.to_vec();
 
@@ -290,9 +298,11 @@ impl Index {
         self.demand = sum(self.demand, demand);
     }
 
-    fn has_capacity(&self) -> bool {
-        let totals = fair_share::totals(&self.base.limits);
-        self.demand.iter().zip(totals).all(|(demand, total)| *demand < total)
+    /// Whether the Services certainly fit into the eBPF maps. Both arrays have one count for each limited resource,
+    /// such as addresses and backends.
+    fn services_fit_in_maps(&self) -> bool {
+        let capacities = fair_share::totals(&self.base.limits);
+        self.demand.iter().zip(capacities).all(|(needed, capacity)| *needed < capacity)
     }
 
     /// Collects the given `services` and `addresses`, the addresses of those Services, the Services at those addresses,

@@ -71,14 +71,14 @@ impl Cluster {
             pools: None,
             rules: self.manager.services.as_ref().unwrap(),
             nodes: &self.nodes,
-            published: &UNTOLD,
+            node_link_addresses: &UNTOLD,
             links: &self.links,
             interface: "eth0",
             control_plane: &CONTROL_PLANE,
-            server: None,
-            names: &NO_NAMES,
+            api_server_url: None,
+            dns_names: &NO_NAMES,
         };
-        EvaluationInputs { claims, admission_inputs, holding: Holding::Interface, leases: &[] }
+        EvaluationInputs { claims, admission_inputs, vip_device: Holding::Interface, leases: &[] }
     }
 }
 
@@ -234,7 +234,7 @@ proptest! {
                 }),
                 Event::Look => {
                     let changed = slices.changed_since(changes).unwrap().collect();
-                    let since = Delta { services: seen, slices: changed };
+                    let since = Delta { previous_services: seen, services_with_changed_slices: changed };
                     let is_revised = revising.revise(&cluster, (&all, &slices), &since);
                     prop_assert!(is_revised || frontends < 100_000);
                     whole.evaluate(&cluster, (&all, &slices));

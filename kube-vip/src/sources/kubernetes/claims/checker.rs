@@ -31,7 +31,7 @@ pub(super) struct Checker<'a> {
     /// The interfaces that Services may use; `None` allows any.
     pub(super) interfaces: Option<Arc<[String]>>,
     pub(super) named_leases: BTreeSet<LeaseName>,
-    pub(super) conflicts: ConflictCheck<'a>,
+    pub(super) duplicate_check: ConflictCheck<'a>,
 }
 
 #[derive(Default)]
@@ -61,17 +61,17 @@ impl<'a> Checker<'a> {
         let AdmissionInputs { rules, nodes, links, interface, control_plane, .. } = *inputs;
 
         // Services may not use the addresses that nodes have published for their additional interfaces. That rule is
-        // off in WireGuard mode, where a tunnel device that Go kube-vip has left behind may still have a legitimate
-        // VIP.
+        // off in WireGuard mode. There, a tunnel device that Go kube-vip has left behind may still have a VIP, which
+        // its node then publishes as its own address.
         let node_link_addresses =
-            if inputs.wireguard.is_some() { &NO_ADDRESSES } else { inputs.published };
+            if inputs.wireguard.is_some() { &NO_ADDRESSES } else { inputs.node_link_addresses };
         let sources = AddressSources {
             nodes,
-            published: node_link_addresses,
+            node_link_addresses,
             links,
             control_plane,
-            others: &cluster.control_planes,
-            server: inputs.server.as_deref().and_then(server_address),
+            other_control_planes: &cluster.control_planes,
+            api_server: inputs.api_server_url.as_deref().and_then(server_address),
             service_networks: &cluster.service_networks,
             services,
             class: &rules.class,
@@ -83,7 +83,7 @@ impl<'a> Checker<'a> {
             lease_owners: &cluster.lease_owners,
             interfaces: interfaces::allowed(rules, interface),
             named_leases: BTreeSet::new(),
-            conflicts: ConflictCheck::new(rules, services, probe_results, (links, interface)),
+            duplicate_check: ConflictCheck::new(rules, services, probe_results, (links, interface)),
         }
     }
 
@@ -93,7 +93,7 @@ impl<'a> Checker<'a> {
     /// If an edit to a Service that is already served is refused, the Service is checked again as it was before the
     /// edit, so that it can keep running.
     pub(super) fn check_all<'s>(&mut self, services: &'s Services, slices: &Slices) -> Checked<'s> {
-        let AdmissionInputs { rules, names: dns_names, .. } = *self.inputs;
+        let AdmissionInputs { rules, dns_names, .. } = *self.inputs;
 
         let mut checked = Checked::default();
         for (name, service) in services.iter().filter(|(_, service)| is_ours(service, rules)) {
@@ -130,11 +130,11 @@ impl<'a> Checker<'a> {
     ) -> ServiceRequest<'s> {
         let has_pods = has_endpoints(&service, slices.of(name));
 
-        // `awaits_endpoints` means that kube-vip gives the Service no new connections. That is not simply `!has_pods`:
-        // some Services may be served without endpoints, and one at a node's own address gets only a status and no VIP.
-        let awaits_endpoints = awaits_endpoints(self.inputs.rules, &service, slices.of(name))
+        // kube-vip forwards no new connections to a Service that must wait for endpoints. Nor does it to one at a
+        // node's own address, which gets only a status.
+        let gets_no_connections = awaits_endpoints(self.inputs.rules, &service, slices.of(name))
             || self.inputs.pools.is_some_and(|pools| pools.has_node_address(&vips));
-        ServiceRequest { name, service, vips, has_pods, awaits_endpoints }
+        ServiceRequest { name, service, vips, has_pods, awaits_endpoints: gets_no_connections }
     }
 
     /// Checks that a Service may use the addresses, interface and Lease that it requests. Returns the Service and its
@@ -144,7 +144,7 @@ impl<'a> Checker<'a> {
         name: &Name,
         service: &Arc<Service>,
     ) -> Result<(Arc<Service>, Vec<IpAddr>), ServiceCondition> {
-        let (mut vips, _) = addresses::resolve(service, self.inputs.names)?;
+        let (mut vips, _) = addresses::resolve(service, self.inputs.dns_names)?;
         let kind = self.check_addresses(&name.namespace, service, &vips)?;
         // A node's own address is not announced, so the remaining checks do not apply to it.
         if kind == AddressKind::Node {
@@ -152,7 +152,7 @@ impl<'a> Checker<'a> {
         }
 
         if let Some(tunnels) = self.inputs.wireguard {
-            wireguard::check(tunnels, vips.iter())?;
+            wireguard::check_has_tunnels(tunnels, vips.iter())?;
         }
         interfaces::check(service, self.interfaces.as_deref())?;
         leases::check(
@@ -162,13 +162,14 @@ impl<'a> Checker<'a> {
             &mut self.named_leases,
         )?;
 
-        let service = self.conflicts.check(service, &mut vips)?;
+        let service = self.duplicate_check.check(service, &mut vips)?;
         Ok((service, vips))
     }
 
-    /// Fails unless a Service in `namespace` may use all `addresses`: they must be unused in the cluster, in the
-    /// namespace's allowed networks, and in no other namespace's pool. Returns whether they are virtual IPs, or a
-    /// node's own addresses that a pool hands out.
+    /// Checks that a Service in `namespace` may use all `addresses`. Each must lie in the namespace's allowed networks.
+    /// It must have no other use in the cluster, and must not be in another namespace's pool.
+    ///
+    /// Returns whether they are virtual IPs, or a node's own addresses that a pool hands out.
     fn check_addresses(
         &self,
         namespace: &str,
@@ -176,7 +177,9 @@ impl<'a> Checker<'a> {
         addresses: &[IpAddr],
     ) -> Result<AddressKind, ServiceCondition> {
         let kind = match self.inputs.pools {
-            Some(pools) if pools.node_address(service, addresses)?.is_some() => AddressKind::Node,
+            Some(pools) if pools.check_node_addresses(service, addresses)?.is_some() => {
+                AddressKind::Node
+            }
             _ => AddressKind::Virtual,
         };
 

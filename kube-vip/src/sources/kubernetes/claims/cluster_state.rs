@@ -111,15 +111,20 @@ impl Watches {
     fn read(&mut self) -> ClusterState {
         let service_networks = self.service_networks.borrow_and_update().clone();
         let namespaces = self.namespaces.borrow_and_update().clone();
-        let vips = self.control_planes.borrow_and_update().clone();
+        let control_planes = self.control_planes.borrow_and_update().clone();
         let owners = self.owners.borrow_and_update().clone();
 
-        let is_synced = service_networks.is_some() && namespaces.is_some() && vips.is_some();
-        let vips = vips.unwrap_or_default();
+        // The Leases' `owners` are not listed up front. They are looked up when a Service names a Lease.
+        let is_synced =
+            service_networks.is_some() && namespaces.is_some() && control_planes.is_some();
+        let control_planes = control_planes.unwrap_or_default();
         ClusterState {
             service_networks: service_networks.unwrap_or_default(),
             namespaces: namespaces.unwrap_or_default(),
-            control_planes: vips.into_iter().map(|(vip, key)| (vip, lease_name(key))).collect(),
+            control_planes: control_planes
+                .into_iter()
+                .map(|(vip, key)| (vip, lease_name(key)))
+                .collect(),
             lease_owners: lease_owners(owners),
             is_synced,
         }

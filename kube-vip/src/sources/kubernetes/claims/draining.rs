@@ -52,7 +52,7 @@ struct Record {
 impl Record {
     /// Notes whether a Service has lost its endpoints only because its selector was edited or removed. Its Pods may
     /// then still be running, with open connections. The flag stays set until an endpoint serves again.
-    fn update_deselection(&mut self, service: &Service, endpoints: Endpoints, now: Instant) {
+    fn detect_unselected_pods(&mut self, service: &Service, endpoints: Endpoints, now: Instant) {
         if endpoints == Endpoints::Serving {
             self.is_deselected = false;
         } else {
@@ -64,6 +64,8 @@ impl Record {
     /// Starts the timer after which a Service counts as having no open connections, if all its Pods have been deleted.
     /// They may live on for [`GRACE_PERIOD`]. In any other case, stops the timer.
     fn update_expiry(&mut self, endpoints: Endpoints, now: Instant) {
+        // `is_deselected` means that the selector was edited or removed, so the Pods may still run without being
+        // endpoints.
         if endpoints == Endpoints::None && !self.is_deselected {
             self.expires.get_or_insert(now + GRACE_PERIOD);
         } else {
@@ -73,9 +75,9 @@ impl Record {
 }
 
 impl Draining {
-    /// Continues from the previous agent's records.
+    /// Loads from disk which Services may have open connections, as the previous agent on this node has saved it.
     pub(super) fn restore(state: &SavedState) -> Self {
-        let saved = Part::inherited(state, "served");
+        let saved = Part::inherited(state, /* name on disk */ "served");
         Self { records: saved.get().unwrap_or_default(), saved: Some(saved) }
     }
 
@@ -111,14 +113,13 @@ impl Draining {
             _ => return false,
         };
 
-        // A Service whose selector is edited can lose its endpoints while their Pods still run and have connections.
-        // `update_deselection` detects that case.
+        // Note when the selector was edited. An edit can remove all endpoints while their Pods still have connections.
         if record.selector_hash != selector_hash {
             record.selector_hash = selector_hash;
             record.selector_edited = Some(now);
         }
 
-        record.update_deselection(service, endpoints, now);
+        record.detect_unselected_pods(service, endpoints, now);
         record.update_expiry(endpoints, now);
 
         let may_have_connections = record.expires.is_none_or(|time| now < time);
@@ -126,7 +127,7 @@ impl Draining {
         may_have_connections
     }
 
-    /// When the result of [`Self::update`] changes without an event.
+    /// Returns the time at which a Service whose Pods were deleted stops counting as having open connections.
     pub(super) fn expiry(&self, name: &Name) -> Option<Instant> {
         self.records.by_service.get(name)?.expires
     }
@@ -135,8 +136,8 @@ impl Draining {
         self.records.by_service.remove(name);
     }
 
-    /// Forgets the Services that were deleted while no agent ran.
-    pub(super) fn retain(&mut self, services: &Services) {
+    /// Forgets each Service that is not in `services`, such as one that was deleted while no agent ran.
+    pub(super) fn forget_deleted_services(&mut self, services: &Services) {
         for name in self.records.by_service.clone().keys() {
             if !services.contains_key(name) {
                 self.remove(name);

@@ -10,7 +10,7 @@ use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
 
 use crate::config::{ServiceCondition, VipInterface};
-use crate::settings::Services;
+use crate::settings::Services as ServiceSettings;
 use crate::sources::duplicates::{ProbeResult, ProbeResults, ProbeTargets, Segment};
 use crate::sources::kubernetes::addresses;
 use crate::sources::kubernetes::link_addresses::LinkAddresses;
@@ -18,7 +18,7 @@ use crate::sources::links::Links;
 
 /// Checks addresses against the probe results, and collects the addresses to probe.
 pub(super) struct ConflictCheck<'a> {
-    rules: &'a Services,
+    rules: &'a ServiceSettings,
     services: &'a Objects,
     results: &'a ProbeResults,
     links: &'a Links,
@@ -26,7 +26,7 @@ pub(super) struct ConflictCheck<'a> {
     interface: &'a str,
     /// Addresses in any Service's status. Agents may answer for these, so only their owner probes them, before its
     /// first claim.
-    served: OnceCell<HashSet<IpAddr>>,
+    addresses_in_statuses: OnceCell<HashSet<IpAddr>>,
     targets: BTreeMap<IpAddr, Segment>,
     /// Addresses that need no probe.
     pub(super) exempt: BTreeSet<IpAddr>,
@@ -36,7 +36,7 @@ impl<'a> ConflictCheck<'a> {
     /// Prepares to check Services' addresses against the `results` of duplicate address detection. `rules` are the
     /// agent's settings for Services. `interface` names the link on which addresses are probed by default.
     pub(super) fn new(
-        rules: &'a Services,
+        rules: &'a ServiceSettings,
         services: &'a Objects,
         results: &'a ProbeResults,
         (links, interface): (&'a Links, &'a str),
@@ -47,8 +47,8 @@ impl<'a> ConflictCheck<'a> {
             results,
             links,
             interface,
-            // The addresses in any Service's status, collected on first use.
-            served: OnceCell::new(),
+            // This is filled on first use.
+            addresses_in_statuses: OnceCell::new(),
             targets: BTreeMap::new(),
             // The addresses that need no probe.
             exempt: BTreeSet::new(),
@@ -68,12 +68,14 @@ impl<'a> ConflictCheck<'a> {
         let Some(first) = pending.first() else { return Ok(Arc::clone(service)) };
 
         if pending.len() == vips.len() {
+            // `waits` marks this as a normal delay, for which no warning is logged.
             let text = format!("waiting for duplicate address detection of {first}");
             return Err(ServiceCondition { reason: "AddressPending", text, waits: true });
         }
 
         vips.retain(|vip| !pending.contains(vip));
         let mut without_pending = Service::clone(service);
+        // Overwrite the annotation from which later steps read the Service's addresses.
         without_pending.annotations.extend([("loadbalancerIPs", addresses::join(vips).as_str())]);
         Ok(Arc::new(without_pending))
     }
@@ -85,7 +87,7 @@ impl<'a> ConflictCheck<'a> {
         service: &Service,
         vips: &[IpAddr],
     ) -> Result<Vec<IpAddr>, ServiceCondition> {
-        let own_status: Vec<IpAddr> = addresses::in_status(service).collect();
+        let own_status: Vec<IpAddr> = addresses::ips_in_status(service).collect();
 
         let mut pending = Vec::new();
         for vip in vips.iter().filter(|vip| !own_status.contains(vip)) {
@@ -139,7 +141,7 @@ impl<'a> ConflictCheck<'a> {
 
     /// Returns the addresses in the status of any Service. They are collected on first use.
     fn addresses_in_statuses(&self) -> &HashSet<IpAddr> {
-        self.served.get_or_init(|| {
+        self.addresses_in_statuses.get_or_init(|| {
             let published = self.services.values().flat_map(|service| &service.ingress);
             published.filter_map(Ingress::address).collect()
         })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kube_vip_kubernetes::services::Service;
 
 use crate::config::{ServiceCondition, VipInterface};
-use crate::settings::Services;
+use crate::settings::Services as ServiceSettings;
 use crate::text::quote;
 
 /// Checks the Service's `serviceInterface` annotation against `allowed`. `None` allows any interface.
@@ -40,14 +40,15 @@ pub(in super::super) fn check_name(
 
 /// Returns the names of the interfaces on which Services may ask to be announced, or `None` if any is allowed.
 ///
-/// Without an explicit list, any is allowed unless `svc_allowed_networks` is set. That setting implies untrusted
-/// tenants, so they are then limited to the `uplink` and the configured interface for Services. This limit does not
-/// apply if that interface is `auto`, which may choose any.
-pub(in super::super) fn allowed(rules: &Services, uplink: &str) -> Option<Arc<[String]>> {
+/// An explicit list in the settings comes first. Without one, the limit depends on `svc_allowed_networks`, which
+/// implies untrusted tenants. If that is set, Services get only the `uplink` and the default interface for Services.
+/// There is no limit if it is unset, or if that default is `auto`.
+pub(in super::super) fn allowed(rules: &ServiceSettings, uplink: &str) -> Option<Arc<[String]>> {
     let services_interface = &rules.interface;
+    let explicit_list = &rules.interfaces;
     let is_restricted_by_default =
         rules.networks.is_some() && *services_interface != Some(VipInterface::Auto);
-    let mut allowed = match &rules.interfaces {
+    let mut allowed = match explicit_list {
         Some(interfaces) => interfaces.to_vec(),
         None if is_restricted_by_default => vec![uplink.to_owned()],
         None => return None,

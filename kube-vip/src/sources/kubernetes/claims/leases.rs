@@ -10,7 +10,7 @@ use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE, POOLS_STORE, SERVICE_
 use super::super::placement::{annotated_lease, has_own_election};
 use super::super::pools::{POOL_INFIX, selects_nodes};
 use crate::config::ServiceCondition;
-use crate::settings::Services;
+use crate::settings::Services as ServiceSettings;
 
 /// Go kube-vip's default name for the control-plane Lease.
 const CONTROL_PLANE: &str = "plndr-cp-lock";
@@ -23,7 +23,7 @@ pub(super) type LeaseOwners = BTreeMap<LeaseName, Option<String>>;
 ///
 /// Adds the Lease to `leases_to_look_up`. The Service waits until `lease_owners` has the result of that lookup.
 pub(super) fn check(
-    rules: &Services,
+    rules: &ServiceSettings,
     (name, service): (&Name, &Service),
     lease_owners: &LeaseOwners,
     leases_to_look_up: &mut BTreeSet<LeaseName>,
@@ -45,8 +45,8 @@ pub(super) fn check(
         return Err(refused(&lease, "reserved for a kube-vip installation"));
     }
 
-    // A Service's node selectors (its "node rules") apply to all addresses under its Lease. So it may not use them with
-    // a Lease in another namespace.
+    // A Service's node selectors (its "node rules") apply to all addresses under its Lease. With a Lease in another
+    // namespace, they would move other tenants' addresses.
     if selects_nodes(service) && is_in_other_namespace {
         return Err(refused(&lease, "beyond the reach of this namespace's node rules"));
     }
@@ -64,7 +64,7 @@ pub(super) fn check(
 
 /// If kube-vip itself uses a Lease with this `name`, returns its purpose as words that complete the error message
 /// "Lease X is ...".
-fn reserved_for(rules: &Services, name: &str) -> Option<String> {
+fn reserved_for(rules: &ServiceSettings, name: &str) -> Option<String> {
     if let Some((_, content)) = SERVICE_STORES.iter().find(|(store, _)| *store == name) {
         return Some(format!("the record of {content}"));
     }
@@ -92,9 +92,10 @@ fn is_installation_lease_name(name: &str) -> bool {
     parts.is_some_and(|(_, suffix)| SUFFIXES.contains(&suffix))
 }
 
-fn refused(lease: &LeaseName, owner: &str) -> ServiceCondition {
+/// Builds the error for a Lease that a Service may not use. `description` completes the sentence "The Lease is ...".
+fn refused(lease: &LeaseName, description: &str) -> ServiceCondition {
     let why = format!(
-        "Lease {lease} is {owner}, and cannot be taken over; choose another name \
+        "Lease {lease} is {description}, and cannot be taken over; choose another name \
          (annotation kube-vip.io/leaseName)"
     );
     ServiceCondition::new("LeaseRefused", why)

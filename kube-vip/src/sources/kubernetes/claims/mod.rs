@@ -69,7 +69,7 @@ pub(super) struct Subscription {
 #[derive(Default)]
 struct State {
     /// Addresses from DHCP.
-    leased: BTreeSet<IpAddr>,
+    dhcp_addresses: BTreeSet<IpAddr>,
     /// The Services from the last evaluation.
     served: ServicesByName,
     /// The snapshot of probe results that admission uses.
@@ -88,15 +88,15 @@ pub(super) struct AdmissionInputs<'a> {
     pub(super) rules: &'a Services,
     pub(super) nodes: &'a Nodes,
     /// The nodes' addresses on additional interfaces.
-    pub(super) published: &'a LinkAddresses,
+    pub(super) node_link_addresses: &'a LinkAddresses,
     pub(super) links: &'a Links,
     /// The first uplink.
     pub(super) interface: &'a str,
     /// Virtual IPs of this agent's control plane.
     pub(super) control_plane: &'a [IpAddr],
     /// The API server's URL.
-    pub(super) server: Option<String>,
-    pub(super) names: &'a Names,
+    pub(super) api_server_url: Option<String>,
+    pub(super) dns_names: &'a Names,
     /// In WireGuard mode, only the addresses of tunnels can be served.
     pub(super) wireguard: Option<&'a WireGuard>,
     pub(super) pools: Option<Pools<'a>>,
@@ -161,7 +161,7 @@ impl Claims {
 
     /// Exempts addresses from conflict detection, because their DHCP clients have done it.
     pub(super) fn set_leased(&self, addresses: BTreeSet<IpAddr>) {
-        self.state().leased = addresses;
+        self.state().dhcp_addresses = addresses;
     }
 
     /// Keeps later subscriptions from reporting the present cluster state as a change.
@@ -177,9 +177,10 @@ impl Claims {
     /// Then waits briefly for the cluster state that is needed to admit Services. Meanwhile the previous agent's data
     /// plane keeps serving.
     pub(super) async fn wait_for_lists(&self, server: &Access, watches: &mut ClusterWatches) {
+        let nodes_forbidden = permissions::without_nodes(server, RBAC_GRACE_PERIOD);
         tokio::select! {
             () = watches.wait_for_lists(server) => {}
-            () = permissions::without_nodes(server, RBAC_GRACE_PERIOD) => warn!(
+            () = nodes_forbidden => warn!(
                 "no RBAC permission to list Nodes (namespaced Role?): this node serves \
                  Services without peers, and Pods on other nodes see it as their client"
             ),
@@ -254,7 +255,8 @@ impl Claims {
     /// Decides which of the requested addresses, interfaces, Leases and ports the `services` may use.
     ///
     /// For an incremental evaluation, `services` are just those that use `only_addresses`, and the names of their
-    /// Leases must not have changed. A full evaluation passes all Services, and `None` as `only_addresses`.
+    /// Leases must not have changed, because only a full evaluation has Leases looked up. A full evaluation passes all
+    /// Services, and `None` as `only_addresses`.
     pub(super) fn admit(
         &self,
         services: &Objects,
@@ -266,18 +268,18 @@ impl Claims {
         let cluster = self.cluster.borrow();
         let probe_results = self.state().probe_results.clone();
         let mut checker = Checker::new(services, inputs, &cluster, &probe_results);
-        checker.conflicts.exempt.clone_from(&self.state().leased);
+        checker.duplicate_check.exempt.clone_from(&self.state().dhcp_addresses);
         let Checked { mut requests, refused, reverted_edits } = checker.check_all(services, slices);
 
         // Ask the background tasks to look up the owners of the requested Leases, and to probe the requested addresses.
-        let Checker { interfaces, named_leases, conflicts: duplicate_check, .. } = checker;
+        let Checker { interfaces, named_leases, duplicate_check, .. } = checker;
         self.request_lookups(named_leases, duplicate_check, inputs, only_addresses);
 
         // Find the Services that have no endpoints, but may still have open connections.
         let mut state = self.state();
         if only_addresses.is_none() {
-            // Forget deleted Services. Only a full list shows which those are.
-            state.draining.retain(services);
+            // Only a full list shows which Services were deleted.
+            state.draining.forget_deleted_services(services);
         }
         let draining = state.update_draining(&requests, slices);
 
@@ -295,24 +297,26 @@ impl Claims {
         AdmissionResult { services, refused, draining, conditions, interfaces }
     }
 
-    /// Asks the background tasks to look up the owners of `named_leases`, and to run duplicate address detection on the
-    /// addresses that `conflicts` has collected.
+    /// Asks the background tasks to look up the owners of `named_leases`, which Services name in annotations, and to
+    /// run duplicate address detection on the addresses that `duplicate_check` has collected.
     ///
     /// If just the Services at `only_addresses` were checked, the requests of all other Services stay in force.
     fn request_lookups(
         &self,
         named_leases: BTreeSet<LeaseName>,
-        mut conflicts: ConflictCheck<'_>,
+        mut duplicate_check: ConflictCheck<'_>,
         inputs: &AdmissionInputs<'_>,
         only_addresses: Option<&BTreeSet<IpAddr>>,
     ) {
         match only_addresses {
             // An incremental evaluation changes no Lease names, so the last request for Leases stays.
-            Some(addresses) => conflicts.carry_over_probes(&self.probe_targets.borrow(), addresses),
+            Some(addresses) => {
+                duplicate_check.carry_over_probes(&self.probe_targets.borrow(), addresses);
+            }
             None => send_if_changed(&self.leases, named_leases),
         }
 
-        let targets = conflicts.probe_targets(inputs.nodes, inputs.published);
+        let targets = duplicate_check.probe_targets(inputs.nodes, inputs.node_link_addresses);
         send_if_changed(&self.probe_targets, targets);
     }
 
@@ -328,9 +332,11 @@ impl Claims {
                 draining.remove(change.key);
             }
         }
+        // Write the remaining ones to disk, for the next agent on this node.
         draining.save();
 
         let affected = port_conflicts::update_reservations(reservations, served, &config.services);
+        // The Services at these addresses must be evaluated again.
         dirty_addresses.extend(affected);
         served.clone_from(&config.services);
     }
@@ -408,8 +414,10 @@ fn endpoints_state(slices: &[Arc<Slice>]) -> Endpoints {
 }
 
 impl AdmissionResult {
-    /// `all` without the rejected Services, addresses and ports.
+    /// Returns the Services after admission, which lack the rejected Services, addresses and ports. `all` must be the
+    /// Services that were checked.
     pub(super) fn services<'a>(&'a self, all: &'a Objects) -> &'a Objects {
+        // No copy is stored if admission has changed nothing.
         self.services.as_ref().unwrap_or(all)
     }
 
@@ -455,8 +463,8 @@ pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
     rules.class.serves(service.class.as_deref()) && !service.annotations.is_on("ignore")
 }
 
-/// Builds the configuration entry for a Service that is not served. It has no addresses or ports, and reports
-/// `condition` as the reason.
+/// Builds the configuration entry for a Service that is not served. It has no addresses or ports. Its list of
+/// conditions (`troubles`) has only `condition`, the reason.
 pub(super) fn unserved_service(
     name: &Name,
     service: &Service,

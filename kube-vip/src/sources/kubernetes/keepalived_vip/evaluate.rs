@@ -77,8 +77,8 @@ pub(super) struct Evaluator {
 }
 
 impl Evaluator {
-    /// Adds what kube-keepalived-vip's ConfigMap describes to a configuration that has only hosts: the VIPs, load
-    /// balancers for their Services, and one VRRP group.
+    /// Adds what kube-keepalived-vip's ConfigMap describes to `config`, which so far lists only the nodes. It adds the
+    /// VIPs, load balancers for their Services, and one VRRP group.
     ///
     /// The returned Service ports are always empty, because the ports become ordinary load balancers in the
     /// configuration.
@@ -94,20 +94,23 @@ impl Evaluator {
         config.limits.ipv6 = false;
 
         // The sizes of the eBPF maps are fixed by the first evaluation.
-        let limits = self
-            .limits
-            .get_or_insert_with(|| capacity::for_services(&config.limits, services_and_slices));
+        let limits = self.limits.get_or_insert_with(|| {
+            capacity::limits_for_services(&config.limits, services_and_slices)
+        });
         config.limits = limits.clone();
 
-        // Evaluate the entries like LoadBalancer Services, with each VIP assigned to its interface. That code expects a
-        // list of Leases, but `elect_by_vrrp` replaces the election afterwards.
+        // Evaluate the entries with the code for LoadBalancer Services. `prepare` lets local Pods reach the load
+        // balancers.
         services::prepare(&mut config);
         let names = Names::default();
         let snapshot = Snapshot::new(objects.nodes, services_and_slices, &names);
+        // That code expects a list of Leases, where `None` is the default Lease. `elect_by_vrrp` replaces the election
+        // later.
         let default_lease_only = [None];
+        let vip_device = Holding::Interface;
         let ports = services::add(
             &mut config,
-            (&self.rules, Holding::Interface),
+            (&self.rules, vip_device),
             &default_lease_only,
             &snapshot,
             &mut self.cache,

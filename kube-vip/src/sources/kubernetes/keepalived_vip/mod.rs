@@ -63,6 +63,7 @@ pub async fn follow(
     manager.node = placement.node;
 
     let mut watches = Watches {
+        // The ConfigMap's entries, each of which assigns a VIP to a Service.
         entries: api::entries(server.clone(), &options.config_map),
         ports: api::ports(server.clone(), options.namespace.as_deref()),
         endpoints: api::endpoints(server.clone(), options.namespace.as_deref()),
@@ -80,11 +81,12 @@ pub async fn follow(
     let evaluator = Evaluator { options, rules, cache: Cache::default(), limits: None };
     let mut node = Node { manager, host, uplink, evaluator };
 
-    let current = watches.read(|objects| node.evaluate(objects)).await;
-    let (config, ports) = current.clone()?;
+    // The task gets a copy of the first result, to compare later ones with.
+    let first_result = watches.read(|objects| node.evaluate(objects)).await;
+    let (config, ports) = first_result.clone()?;
 
     let (sender, changes) = mpsc::channel(1);
-    tokio::spawn(node.follow(current, watches, sender));
+    tokio::spawn(node.follow(first_result, watches, sender));
     Ok(Source { name, config, ports, changes })
 }
 

@@ -9,7 +9,7 @@ use kube_vip_dhcp::{Identity, link_local};
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::{Name, Service, Services};
 
-use super::super::addresses::{in_status, join};
+use super::super::addresses::{ips_in_status, join};
 use super::super::placement::{common_lease, has_own_election, interface};
 use super::identities::{self, Identities, Requester};
 use super::request::{self, DhcpRequest};
@@ -126,8 +126,10 @@ impl<'a> Clients<'a> {
     }
 
     /// Registers the Service with a DHCP client for each lease that it requests. `group` has the settings of the
-    /// clients, which several Services may share. Returns its fixed addresses and those that are leased already, with
-    /// the reason why the first missing lease is missing.
+    /// clients, which several Services may share.
+    ///
+    /// Returns the Service's fixed addresses, and those that are leased already. If a lease is missing, the result also
+    /// says why.
     fn assign(
         &mut self,
         name: &Name,
@@ -153,6 +155,7 @@ impl<'a> Clients<'a> {
             }
 
             let ipv6 = address.is_ipv6();
+            // A hint is an address that the Service would like to get from the DHCP server.
             let hint = request.hints.iter().copied().find(|hint| hint.is_ipv6() == ipv6);
             match self.join_client(name, service, group, ipv6, hint) {
                 Ok(address) => {
@@ -224,21 +227,21 @@ impl<'a> Clients<'a> {
         Ok(group)
     }
 
-    /// Fails if the macvlan interface `link` has a DHCP lease of another namespace, unless namespaces may share leases.
-    /// `group_id` names the interface in the error message.
+    /// Fails if the macvlan interface `link` has a DHCP lease of another Kubernetes namespace, unless namespaces may
+    /// share leases. `display_name` names the interface in the error message.
     fn check_macvlan_namespace(
         &self,
         namespace: &str,
         link: &str,
-        group_id: &str,
+        display_name: &str,
     ) -> Result<(), ServiceCondition> {
         let is_foreign = self.namespace_using_macvlan(link).is_some_and(|user| user != namespace);
-        // `svc_allowed_networks` implies that tenants do not trust each other.
+        // `rules.networks` is the setting `svc_allowed_networks`, which implies that tenants do not trust each other.
         let isolates_namespaces = self.context.rules.networks.is_some();
 
         if is_foreign && isolates_namespaces {
             let text = format!(
-                "macvlan {group_id} belongs to another namespace; change kube-vip.io/macvlanName"
+                "macvlan {display_name} belongs to another namespace; change kube-vip.io/macvlanName"
             );
             return Err(ServiceCondition::new("DHCPRefused", text));
         }
@@ -294,7 +297,7 @@ impl<'a> Clients<'a> {
         let election_lease = if has_own_election(rules, service) {
             Some(LeaseName::of_service(name))
         } else {
-            shared_lease(leases, &identity)
+            shared_lease_for_mac(leases, &identity)
         };
 
         DhcpClient {
@@ -326,7 +329,7 @@ impl<'a> Clients<'a> {
     fn check_limits(&self, namespace: &str) -> Result<(), ServiceCondition> {
         if self.by_key.len() >= MAX_CLIENTS {
             let why = format!("the cluster has reached its limit of {MAX_CLIENTS} DHCP leases");
-            return Err(too_many(&why));
+            return Err(too_many_clients(&why));
         }
 
         let limit = self.context.rules.dhcp_limit;
@@ -336,13 +339,13 @@ impl<'a> Clients<'a> {
                 "namespace {namespace} has reached its limit of {limit} DHCP leases \
                  (svc_dhcp_limit)"
             );
-            return Err(too_many(&why));
+            return Err(too_many_clients(&why));
         }
         Ok(())
     }
 
-    /// Registers the Service with the DHCP client that its `group` has for one IP version, and creates that client if
-    /// it is new. `hint` is the address to ask the server for.
+    /// Registers the Service with the DHCP client for one IP version, and creates that client if it is new. `group` has
+    /// the client's settings, which several Services may share. `hint` is the address to ask the server for.
     ///
     /// Returns the leased address, or a pending condition if there is none yet.
     fn join_client(
@@ -360,7 +363,8 @@ impl<'a> Clients<'a> {
         let is_new_client = !self.by_key.contains_key(&key);
         if is_new_client {
             self.check_limits(&name.namespace)?;
-            // A new client continues with the recorded lease, or else with the address in the Service's status.
+            // A new client continues with the recorded lease (its `binding`), or else with the address in the Service's
+            // status.
             let binding = self.context.bindings.and_then(|bindings| bindings.get(&key));
             new_client.address = match binding {
                 Some(binding) => binding.address,
@@ -380,10 +384,10 @@ impl<'a> Clients<'a> {
     /// Returns the address in the Service's status, if its DHCP `client` may treat that as leased although no lease is
     /// recorded, as after a migration from Go kube-vip.
     ///
-    /// Tenants cannot write the status, but they can get another Service's address into it by sharing that address. So
-    /// it is inherited only if all Services that have it share the same DHCP client.
+    /// Tenants cannot write a status, but by sharing another Service's address they can get that address into their own
+    /// status. So the address is inherited only if all Services with that address use the same DHCP client.
     fn inherited_address(&self, service: &Service, client: &DhcpClient) -> Option<IpAddr> {
-        let mut status_addresses = in_status(service);
+        let mut status_addresses = ips_in_status(service);
         let address = status_addresses.find(|address| address.is_ipv6() == client.identity.ipv6)?;
 
         // A Service with a macvlan may also have fixed addresses. Only a leased one is in its `requestedIP` annotation,
@@ -421,7 +425,7 @@ impl<'a> Clients<'a> {
 fn by_status_address(services: &Services) -> HashMap<IpAddr, Vec<&Service>> {
     let mut by_address: HashMap<IpAddr, Vec<&Service>> = HashMap::new();
     for service in services.values() {
-        for address in in_status(service) {
+        for address in ips_in_status(service) {
             by_address.entry(address).or_default().push(service);
         }
     }
@@ -439,7 +443,8 @@ fn has_recorded_lease(
     // A lease's key depends on the interface and on the client's identity.
     let vlan = request::vlan(service);
     let interface = match &vlan {
-        Ok(Some((link, _))) => link,
+        Ok(Some((vlan_interface, _))) => vlan_interface,
+        // The Service has no VLAN annotation, or an invalid one.
         _ => annotated_interface(service),
     };
     let mac = request.mac.or_else(|| generated_macs(service).next());
@@ -458,7 +463,8 @@ fn has_recorded_lease(
     false
 }
 
-fn too_many(why: &str) -> ServiceCondition {
+/// Builds the error for a Service that exceeds a limit on DHCP clients. The remedy is to share a client with others.
+fn too_many_clients(why: &str) -> ServiceCondition {
     ServiceCondition::new("TooMany", format!("{why}; share one with kube-vip.io/macvlanName"))
 }
 
@@ -532,10 +538,10 @@ fn move_to_lease_of_mac(
 ) {
     let Owner::Lease { name: vip_lease, tied: other_leases } = owner else { return };
 
-    // If the VIP has one of the Leases that all Services share, that was chosen by IP address. Choose by MAC instead.
+    // A shared Lease is normally picked by the VIP's IP address. Pick it by the MAC address instead.
     let is_shared = shared_leases.contains(vip_lease);
     let candidate =
-        if is_shared { shared_lease(shared_leases, identity) } else { vip_lease.clone() };
+        if is_shared { shared_lease_for_mac(shared_leases, identity) } else { vip_lease.clone() };
 
     let mac_lease = lease_by_mac.entry(identity.mac).or_insert(candidate);
     vip_lease.clone_from(mac_lease);
@@ -543,7 +549,9 @@ fn move_to_lease_of_mac(
     other_leases.retain(|lease| Some(lease) != vip_lease.as_ref());
 }
 
-fn shared_lease(leases: &[Option<LeaseName>], identity: &Identity) -> Option<LeaseName> {
+/// Picks one of the Kubernetes `leases` that all Services share, by the MAC address in `identity`.
+fn shared_lease_for_mac(leases: &[Option<LeaseName>], identity: &Identity) -> Option<LeaseName> {
+    // `common_lease` picks by IP address, so turn the MAC address into one.
     common_lease(leases, &link_local(identity.mac).into())
 }
 

@@ -54,8 +54,9 @@ pub(super) struct Requester<'a> {
 }
 
 impl Requester<'_> {
-    /// Returns the active DHCP leases whose MAC address and host name the requester must not reuse, however old its
-    /// Service is. They belong to other namespaces or to control planes, and are not on the requester's macvlan.
+    /// Returns the active DHCP leases of others, whose MAC address and host name the requester must never reuse. These
+    /// are the leases from outside its namespace, which includes those of control planes. A lease on the requester's
+    /// own macvlan does not count.
     fn foreign_leases(&self) -> impl Iterator<Item = &DhcpBinding> {
         let bindings = self.context.bindings.into_iter().flat_map(|bindings| bindings.values());
         bindings.filter(|binding| {
@@ -66,6 +67,8 @@ impl Requester<'_> {
 }
 
 impl Identities {
+    /// Whether `requester` may use this MAC address: it has not been given out yet, and no DHCP lease from another
+    /// namespace has it.
     pub(super) fn is_free(&self, Mac(mac): Mac, requester: Requester<'_>) -> bool {
         !self.macs.contains(&mac) && requester.foreign_leases().all(|lease| lease.mac != mac)
     }

@@ -164,7 +164,8 @@ impl Resolved {
         Ok(self.network.vlans.entry(link).or_insert(vlan))
     }
 
-    /// The addresses from DHCP, which their clients check for conflicts.
+    /// Returns the addresses that are leased by DHCP. They need no duplicate address detection, because the DHCP
+    /// clients do that.
     pub(super) fn leased(&self) -> BTreeSet<IpAddr> {
         self.network.dhcp.values().filter_map(|client| client.address).collect()
     }

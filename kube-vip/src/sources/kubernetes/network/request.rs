@@ -7,7 +7,7 @@ use kube_vip_kubernetes::services::{Name, Service};
 use crate::config::{ServiceCondition, Vlan};
 use crate::plan::features::annotation::{invalid, parse};
 use crate::sources::kubernetes::addresses::has_family_of;
-use crate::sources::kubernetes::quota::annotated;
+use crate::sources::kubernetes::quota::annotated_addresses;
 use crate::text::{is_dns_name, words};
 use crate::view::Mac;
 
@@ -38,9 +38,9 @@ pub(in super::super) fn may_use_dhcp_or_vlan(service: &Service) -> bool {
 /// Returns the addresses or DNS names that a Service requests, unparsed: those in its `loadbalancerIPs` annotation, or
 /// else `spec.loadBalancerIP`.
 fn address_words(service: &Service) -> impl Iterator<Item = &str> {
-    let is_annotated = annotated(service).next().is_some();
+    let is_annotated = annotated_addresses(service).next().is_some();
     let in_spec = if is_annotated { None } else { service.address.as_deref() };
-    annotated(service).chain(in_spec)
+    annotated_addresses(service).chain(in_spec)
 }
 
 fn address(word: &str) -> Option<IpAddr> {
@@ -48,7 +48,9 @@ fn address(word: &str) -> Option<IpAddr> {
     Some(address.to_canonical())
 }
 
+/// Whether `word` is the address `0.0.0.0` or `::`, in any spelling.
 fn is_unspecified(word: &str) -> bool {
+    // The first character rules out most words without parsing them.
     word.starts_with(['0', ':']) && address(word).is_some_and(|address| address.is_unspecified())
 }
 

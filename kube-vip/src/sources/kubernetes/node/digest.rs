@@ -13,8 +13,9 @@ use crate::sources::kubernetes::watches::Snapshot;
 
 /// Hashes those parts of the Nodes whose change requires evaluating all Services again.
 ///
-/// A Node's `peers` annotation is left out, because its agent changes it at every start and stop. Only two things that
-/// follow from it are hashed: which nodes run no agent, and the additional addresses that agents have `published`.
+/// The annotations in a Node's `peers` are left out, because its agent changes them at every start and stop. Two things
+/// that follow from them are hashed: which nodes run no agent, and the additional addresses that agents have
+/// `published`.
 pub(super) fn of_nodes(own_node: &str, snapshot: &Snapshot<'_>, published: &LinkAddresses) -> u64 {
     let mut hasher = DefaultHasher::new();
     snapshot.awaits_nodes.hash(&mut hasher);
@@ -25,6 +26,7 @@ pub(super) fn of_nodes(own_node: &str, snapshot: &Snapshot<'_>, published: &Link
         let Node { addresses, ready, spared, created, control_plane, pods, peers: _ } = node;
         (name, addresses, ready, spared, control_plane, pods).hash(&mut hasher);
         created.as_ref().map(|Time(timestamp)| *timestamp).hash(&mut hasher);
+        // These two flags are stored in `peers` too, but do not come from the agent.
         (node.lacks_network(), node.is_only_cordoned()).hash(&mut hasher);
         // An empty list hashes like a missing one, because both mean that there are no additional addresses.
         published.get(name).filter(|addresses| !addresses.is_empty()).hash(&mut hasher);

@@ -10,7 +10,7 @@ use kube_vip_kubernetes::nodes::{self, Nodes};
 use kube_vip_kubernetes::pools::policy::Kind;
 use kube_vip_kubernetes::services::Services;
 
-use super::{Node, Scope, bindings, digest};
+use super::{Node, Scope, dhcp_leases, digest};
 use crate::config::{
     Config, ConfigError, DhcpClient, Mirror, NoticeKind, ServicePorts, VipInterface,
 };
@@ -90,15 +90,16 @@ impl Node {
         // At a "dirty" address, a port reservation or the result of duplicate address detection has changed.
         let dirty_addresses = self.claims.take_dirty_addresses();
 
-        // The fastest case: only the backends of some ports need to be replaced. `delta` has the Services as they were
-        // at the last evaluation. The remaining scope, `Scope::Features`, also affects Services that have not changed.
-        let last_services = &delta.services;
+        // The fastest case: only the backends of some ports need to be replaced. It requires `Scope::Changed`, because
+        // any wider scope also affects Services that have not changed.
+        let last_services = &delta.previous_services;
         let have_only_endpoints_changed = dirty_addresses.is_empty()
             && scope == Scope::Changed
             && !snapshot.has_changed_nodes
             && last_services == services;
         if have_only_endpoints_changed
-            && let Some(ports) = catalog.apply_endpoint_changes(slices, &delta.slices)
+            && let Some(ports) =
+                catalog.apply_endpoint_changes(slices, &delta.services_with_changed_slices)
         {
             return Some(Change::Ports(ports));
         }
@@ -126,14 +127,15 @@ impl Node {
             link_addresses::published(snapshot.nodes, &current_config.link_addresses);
         let inputs = self.evaluation_inputs(snapshot, (&links, &node_link_addresses), &vips)?;
 
-        // Optional features such as DHCP rewrite the Services before the catalog evaluates them. The changes must
-        // therefore be computed against the rewritten Services of the last evaluation. Those are taken out of their
-        // mutex here, and `evaluate_with_features` stores the new ones.
-        let (last_rewritten_services, last_config) = self.feature_steps().last.take()?;
-        let delta = Delta { services: last_rewritten_services, ..delta };
+        // Optional features such as DHCP rewrite the Services before the catalog evaluates them, and add to the
+        // configuration afterwards. So start from the catalog's own last input and output, which lack those additions.
+        // `evaluate_with_features` stores the new ones.
+        let (last_rewritten_services, config_without_features) =
+            self.feature_steps().last.take()?;
+        let delta = Delta { previous_services: last_rewritten_services, ..delta };
         let (mut config, ports) = self.evaluate_with_features(services, &inputs, |rewritten| {
             catalog.evaluate_incrementally(
-                &(last_config, current_ports.clone()),
+                &(config_without_features, current_ports.clone()),
                 &inputs,
                 (rewritten, slices),
                 &delta,
@@ -167,9 +169,8 @@ impl Node {
         let AdmissionInputs { rules, nodes, interface, control_plane, links, .. } =
             inputs.admission_inputs;
 
-        // Gather the inputs of DHCP and VLANs (`context`), and of the other features. `rules` are the settings for
-        // Services. The features' drivers publish data too, such as the DHCP leases (`bindings`).
-        let published = &self.feature_data.borrow().clone();
+        // Gather the inputs of DHCP and VLANs (`context`), and of the other features.
+        let feature_data = &self.feature_data.borrow().clone();
         let context = network::Context {
             rules,
             dhcp: self.manager.dhcp,
@@ -177,12 +178,12 @@ impl Node {
             interface,
             // The Kubernetes Leases that elect the addresses' owners.
             leases: &self.leases,
-            bindings: bindings(published),
+            bindings: dhcp_leases(feature_data),
         };
 
         let feature_inputs = Inputs {
             settings: rules,
-            published,
+            published: feature_data,
             control_planes: &self.all_control_plane_vips(control_plane),
             api_server: api_server_cluster_ip(),
         };
@@ -220,13 +221,12 @@ impl Node {
     /// Bundles what is needed to evaluate Services, besides the Services themselves. Returns `None` if Services are
     /// disabled.
     ///
-    /// `links` are this node's interfaces, `published` all nodes' addresses on additional interfaces, and
-    /// `control_plane` the control plane's VIPs.
+    /// `links` are this node's interfaces, and `node_link_addresses` all nodes' addresses on additional interfaces.
     fn evaluation_inputs<'a>(
         &'a self,
         snapshot: &Snapshot<'a>,
-        (links, published): (&'a Links, &'a LinkAddresses),
-        control_plane: &'a [IpAddr],
+        (links, node_link_addresses): (&'a Links, &'a LinkAddresses),
+        control_plane_vips: &'a [IpAddr],
     ) -> Option<EvaluationInputs<'a>> {
         let manager = &self.manager;
         let rules = manager.services.as_ref()?;
@@ -243,17 +243,16 @@ impl Node {
         };
 
         let api_server_url = self.server.server();
-        let dns_answers = snapshot.names;
         let admission_inputs = AdmissionInputs {
             rules,
             pools: Some(pools),
             nodes: snapshot.nodes,
-            published,
+            node_link_addresses,
             links,
             interface: &self.interface,
-            control_plane,
-            server: api_server_url,
-            names: dns_answers,
+            control_plane: control_plane_vips,
+            api_server_url,
+            dns_names: snapshot.names,
             wireguard: self.wireguard.wireguard.as_deref(),
         };
 
@@ -262,7 +261,7 @@ impl Node {
         Some(EvaluationInputs {
             claims: &self.claims,
             admission_inputs,
-            holding: vip_device,
+            vip_device,
             leases: &self.leases,
         })
     }
@@ -284,9 +283,10 @@ impl Node {
         vips
     }
 
-    fn ddns_clients(&self, names: &Names) -> Vec<(String, Arc<DhcpClient>)> {
+    /// Returns the DHCP clients that lease addresses for the control plane's DNS names (`vip_ddns`), with their keys.
+    fn ddns_clients(&self, dns_answers: &Names) -> Vec<(String, Arc<DhcpClient>)> {
         let feature_data = self.feature_data.borrow();
-        network::control_plane_clients(&self.manager, names, bindings(&feature_data))
+        network::control_plane_clients(&self.manager, dns_answers, dhcp_leases(&feature_data))
     }
 
     /// Returns the DNS names that stand for VIPs, each with the namespace that requests it. The control plane's names
@@ -341,7 +341,7 @@ impl Node {
             }
         } else {
             let has_load_balancer = !config.load_balancers.is_empty();
-            config.limits = capacity::for_api_servers(&config.limits, has_load_balancer);
+            config.limits = capacity::limits_without_services(&config.limits, has_load_balancer);
         }
         config.limits = capacity::with_max_flows(&config.limits, self.max_flows);
 
@@ -358,8 +358,7 @@ impl Node {
         vips: &[IpAddr],
     ) -> Result<Config, ConfigError> {
         let nodes = snapshot.nodes;
-        // `interface` carries the traffic. `device` is one such as `lo` that only holds addresses, if that is
-        // configured.
+        // `interface` carries the traffic. The optional `device`, such as `lo`, only holds addresses.
         let host = Host {
             interface: self.interface.clone(),
             addresses: self.addresses(links, nodes, vips),
@@ -405,7 +404,7 @@ impl Node {
 
         let limits = self
             .map_limits
-            .get_or_init(|| capacity::for_services(&config.limits, snapshot.services));
+            .get_or_init(|| capacity::limits_for_services(&config.limits, snapshot.services));
         config.limits = limits.clone();
 
         if let Some((services, _)) = snapshot.services {
@@ -422,7 +421,7 @@ impl Node {
         for service in services.values() {
             if service.annotations.get("vipHost") == Some(&self.manager.node) {
                 for entry in &service.ingress {
-                    // An entry may have a DNS name instead of an address.
+                    // `place` is the entry's IP address or DNS name.
                     if let Ok(address) = entry.place.parse::<IpAddr>() {
                         addresses.insert(address);
                     }

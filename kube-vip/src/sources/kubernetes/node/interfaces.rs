@@ -33,11 +33,11 @@ pub(super) async fn select_interfaces(
     let current = all_links.borrow().clone();
     let uplinks = uplink::find(manager, &current).await?;
     if manager.mode == Mode::Arp {
-        uplink::wait_for_addresses(manager, &uplinks.first, all_links.clone()).await;
+        uplink::wait_for_addresses(manager, &uplinks.main, all_links.clone()).await;
     }
 
     let links = own_links::follow(all_links);
-    correct_services_interface(manager, &uplinks.first, &links.borrow());
+    correct_services_interface(manager, &uplinks.main, &links.borrow());
     Ok((uplinks, links))
 }
 
@@ -61,8 +61,8 @@ fn correct_services_interface(manager: &mut Manager, interface: &str, links: &Li
         primary.clone_into(name);
     }
 
-    // In routed modes it is normal to name a device that carries no traffic and only holds the addresses. With ARP,
-    // `lo` or a dummy device is a mistake, and gets a warning.
+    // Routed modes may name any device without traffic, so that is unset silently. In other modes, `lo` or a dummy
+    // device is a mistake, and is unset with a warning.
     if manager.mode.is_routed() {
         if uplink::is_address_only_device(name, links) {
             services.interface = None;

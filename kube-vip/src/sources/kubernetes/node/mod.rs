@@ -104,11 +104,10 @@ pub(crate) async fn follow_with_features(
     shards: Option<&Shards>,
     publisher: &Publisher,
 ) -> anyhow::Result<(Source, Watches, PoolWatches)> {
-    // `uplinks.first` is the main interface for VIP traffic. `uplinks.device` only holds addresses, like `lo`.
     let (uplinks, links) = select_interfaces(&mut manager).await?;
     let local = LocalNode {
         name: manager.node.clone(),
-        interface: uplinks.first.clone(),
+        interface: uplinks.main.clone(),
         links: links.clone(),
     };
     let identity = Identity::new(&manager, options)?;
@@ -122,8 +121,8 @@ pub(crate) async fn follow_with_features(
         taken_leases: TakenLeases::default(),
         lease_namespace: lease_namespace(&manager).unwrap_or_default(),
         manager,
-        interface: uplinks.first,
-        device: uplinks.device,
+        interface: uplinks.main,
+        device: uplinks.address_device,
         default_route: uplinks.default_route,
         secret_routers: SecretRouters::default(),
         links,
@@ -138,17 +137,17 @@ pub(crate) async fn follow_with_features(
     };
     // Wait for the first lists, and for the watch of WireGuard tunnels. Then fill in `node.leases`, avoiding a Lease
     // that another load balancer has taken.
-    let tunnels = node.wait_for_inputs(&mut cluster).await;
+    let tunnel_watch = node.wait_for_inputs(&mut cluster).await;
     node.choose_leases(*cluster.taken_leases.borrow_and_update());
 
-    let current = node.evaluate_at_startup(&mut cluster).await?;
-    let (config, ports) = current.clone();
+    let config_and_ports = node.evaluate_at_startup(&mut cluster).await?;
+    let (config, ports) = config_and_ports.clone();
 
     let watches = node.shared_watches(&cluster, &config);
     let pool_watches =
         PoolWatches { policy: cluster.pools.clone(), taken_leases: cluster.taken_leases.clone() };
     let (sender, changes) = mpsc::channel(1);
-    tokio::spawn(node.follow(current, cluster, tunnels, sender));
+    tokio::spawn(node.follow(config_and_ports, cluster, tunnel_watch, sender));
 
     let source = Source { name: NAME.to_owned(), config, ports, changes };
     Ok((source, watches, pool_watches))
@@ -166,12 +165,14 @@ pub fn least_limits(manager: &Manager) -> Limits {
         manager.control_plane.as_ref().is_some_and(|plane| plane.balancer.is_some());
     match manager.services {
         Some(_) => capacity::default_limits(&Limits::default()),
-        None => capacity::for_api_servers(&Limits::default(), has_load_balancer),
+        None => capacity::limits_without_services(&Limits::default(), has_load_balancer),
     }
 }
 
-/// Returns the Lease of each shard, over which the Services' addresses are spread. `None` stands for the agent's
-/// default Lease, which the first shard uses unless a control plane needs it.
+/// Returns the Lease of each shard. The Services' addresses are spread over the shards.
+///
+/// A `None` entry means the agent's default Lease. That is the control plane's if there is one, and otherwise the first
+/// shard's.
 fn shard_leases(manager: &Manager, shards: &Shards) -> Vec<Option<LeaseName>> {
     let mut leases = Vec::new();
     for name in shards.names() {
@@ -181,8 +182,8 @@ fn shard_leases(manager: &Manager, shards: &Shards) -> Vec<Option<LeaseName>> {
     leases
 }
 
-/// The addresses from outside the cluster; `None` until they have been read.
-fn bindings(feature_data: &FeatureData) -> Option<&DhcpBindings> {
+/// Returns the recorded DHCP leases, or `None` until they have been read.
+fn dhcp_leases(feature_data: &FeatureData) -> Option<&DhcpBindings> {
     feature_data.get::<Option<DhcpBindings>>()?.as_ref()
 }
 
@@ -196,7 +197,7 @@ struct Node {
     leases: Vec<Option<LeaseName>>,
     lease_namespace: String,
     interface: String,
-    /// See [`Uplinks::device`](super::uplink::Uplinks::device).
+    /// See [`Uplinks::address_device`](super::uplink::Uplinks::address_device).
     device: Option<String>,
     default_route: Option<String>,
     secret_routers: SecretRouters,
@@ -245,7 +246,7 @@ impl Node {
         &mut self,
         cluster: &mut ClusterWatches,
     ) -> watch::Receiver<wireguard::Input> {
-        let saved_tunnels = wireguard::saved(&self.server, &self.manager);
+        let saved_tunnels = wireguard::register_saved_tunnels(&self.server, &self.manager);
 
         // The first configuration needs all Services, or it would remove those that an earlier agent's data plane
         // serves.
@@ -288,13 +289,13 @@ impl Node {
         Ok(current)
     }
 
-    /// Chooses the Leases over which the Services' addresses are spread. They are normally the configured shards. While
-    /// another load balancer has `taken` the usual Lease, all Services move to this installation's own.
+    /// Chooses the Leases over which the Services' addresses are spread. Normally each configured shard has one. While
+    /// another load balancer has `taken` the Lease for Services, all addresses share a single replacement Lease, whose
+    /// name is specific to this installation.
     fn choose_leases(&mut self, taken: TakenLeases) {
         self.taken_leases = taken;
         let is_services_lease_taken = taken.services;
 
-        // In this list, `None` stands for the agent's default Lease.
         self.leases = match &self.shards {
             Some(shards) if is_services_lease_taken => {
                 let name = self.server.installation().services_lease();
@@ -310,9 +311,11 @@ impl Node {
         let link_address_updates =
             link_addresses::watch_own(config.local_peer.clone(), self.links.clone());
         let link_addresses = link_address_updates.borrow().clone();
+        // These watches tell the allocator which addresses no pool may give out.
         let reserved = Reserved {
             server: self.server.clone(),
             manager: self.manager.clone(),
+            // The results of DNS lookups.
             names: cluster.names(),
             links: self.links.clone(),
             cluster: self.claims.cluster_state(),
@@ -435,7 +438,7 @@ impl Node {
         if !self.has_ddns() {
             return None;
         }
-        bindings(&self.feature_data.borrow()).cloned()
+        dhcp_leases(&self.feature_data.borrow()).cloned()
     }
 }
 

@@ -7,6 +7,8 @@ use kube_vip_kubernetes::services::Service;
 use crate::config::{NodeRule, ServiceCondition};
 use crate::text::quote;
 
+/// Whether the Service has an annotation that influences which node holds its addresses. `failback-seconds` does so by
+/// moving them back to a preferred node.
 pub(in super::super) fn selects_nodes(service: &Service) -> bool {
     ["nodes", "preferred-nodes", "failback-seconds"]
         .iter()

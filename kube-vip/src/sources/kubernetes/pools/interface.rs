@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::pools::policy::Advertisement;
 
 use super::super::uplink::carries_traffic;
-use super::Exposure;
+use super::Announcement;
 use crate::config::{ServiceCondition, VipInterface, is_network};
 use crate::sources::links::Links;
 use crate::sources::preflight::primary_name;
@@ -19,24 +19,24 @@ pub(super) fn allowed<'a>(advertisements: &[&'a Advertisement]) -> Vec<&'a Strin
     advertisements.iter().flat_map(|advertisement| &advertisement.interfaces).collect()
 }
 
-/// Chooses the interface on which a pool's `address` is announced, and stores it in `exposure`. `allowed` lists the
+/// Chooses the interface on which a pool's `address` is announced, and stores it in `announcement`. `allowed` lists the
 /// pool's interfaces; if it is empty, any will do.
 ///
 /// An interface that was requested stays if it is allowed, and is then the only one. Otherwise the choice is the
 /// allowed interface in the address's subnet, then the first allowed one, then the `uplink`. After such a choice, the
 /// other allowed interfaces answer for the address too.
 pub(super) fn choose(
-    exposure: &mut Exposure,
+    announcement: &mut Announcement,
     address: IpAddr,
     allowed: &[&String],
     links: &Links,
     uplink: &String,
 ) {
     let allows_any = allowed.is_empty();
-    // A confined address is answered for only on its own interfaces.
-    exposure.rule.is_confined = !allows_any;
+    // If the pool lists interfaces, the node must not answer ARP or NDP for the address on any other.
+    announcement.rule.is_confined = !allows_any;
 
-    if let Some(VipInterface::Named(name)) = &exposure.interface
+    if let Some(VipInterface::Named(name)) = &announcement.interface
         && (allows_any || allowed.contains(&name))
     {
         return;
@@ -51,15 +51,15 @@ pub(super) fn choose(
 
     // A guess deserves a warning, unless routes lead the clients to the address anyway.
     let is_guess = in_subnet.is_none() && allows_any;
-    if is_guess && exposure.rule.routes.is_none() {
-        exposure.warnings.push(guessed_interface_warning(address, chosen));
+    if is_guess && announcement.rule.routes.is_none() {
+        announcement.warnings.push(guessed_interface_warning(address, chosen));
     }
 
     // `None` stands for the uplink.
-    exposure.interface =
+    announcement.interface =
         if chosen == uplink { None } else { Some(VipInterface::Named(chosen.clone())) };
     // These are the further interfaces that answer for the address.
-    exposure.reach.interfaces = other_interfaces(existing, chosen, links);
+    announcement.reach.interfaces = other_interfaces(existing, chosen, links);
 }
 
 /// Returns the primary names of those interfaces in `names` that this node has. `names` may have alternative names.

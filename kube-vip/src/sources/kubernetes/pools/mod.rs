@@ -23,14 +23,14 @@ use super::{lease_name, placement};
 use crate::config::{
     AddressRule, Announce, Config, NodeRule, Reach, ServiceCondition, VipInterface,
 };
-use crate::settings::{Lease, Manager, Mode, Services};
+use crate::settings::{Lease, Manager, Mode, Services as ServiceSettings};
 use crate::sources::links::Links;
 
 /// Returns where the address pools are defined: a ConfigMap, MetalLB's resources, and the Lease in which the agents
-/// keep their record of the pools.
-pub(super) fn sources(rules: &Services, installation: &Installation) -> Sources {
-    let lease =
-        Lease { namespace: None, name: installation.store(POOLS_STORE), ..rules.lease.clone() };
+/// store the last valid pool definitions.
+pub(super) fn sources(rules: &ServiceSettings, installation: &Installation) -> Sources {
+    let store_lease_name = installation.store(POOLS_STORE);
+    let lease = Lease { namespace: None, name: store_lease_name, ..rules.lease.clone() };
     let record = if rules.pools.is_some() { lease_name(&lease).ok() } else { None };
     Sources { config_map: rules.pools.clone(), metallb: rules.metallb.clone(), record }
 }
@@ -40,7 +40,7 @@ pub(super) fn sources(rules: &Services, installation: &Installation) -> Sources 
 pub(super) struct Pools<'a> {
     pub(super) policy: &'a Policy,
     pub(super) manager: &'a Manager,
-    pub(super) rules: &'a Services,
+    pub(super) rules: &'a ServiceSettings,
     pub(super) links: &'a Links,
     /// The namespace of the pools' Leases.
     pub(super) namespace: &'a str,
@@ -49,7 +49,7 @@ pub(super) struct Pools<'a> {
 }
 
 /// How an address is offered to the network.
-pub(super) struct Exposure {
+pub(super) struct Announcement {
     pub(super) announce: Announce,
     pub(super) is_elected: bool,
     /// Replaces the shared Lease, which any node may hold.
@@ -62,13 +62,15 @@ pub(super) struct Exposure {
     pub(super) warnings: Vec<ServiceCondition>,
 }
 
-impl Exposure {
+impl Announcement {
+    /// Whether the address is reachable only if one of the Service's Pods runs on certain nodes. That is so with
+    /// `externalTrafficPolicy: Local`, if a selector limits the nodes that may announce the route.
     pub(super) fn needs_local_pod(&self, service: &Service) -> bool {
         service.policy == "Local" && !self.routing_nodes.is_empty()
     }
 
     /// Returns how a Service's address is announced by default, when no pool or node annotation applies to it.
-    pub(super) fn from_settings(rules: &Services, service: &Service) -> Self {
+    pub(super) fn from_settings(rules: &ServiceSettings, service: &Service) -> Self {
         Self {
             announce: rules.announce,
             is_elected: rules.elected,
@@ -107,8 +109,9 @@ impl AdvertisedAddress<'_> {
         self.pool.is_some_and(|(_, pool)| pool.is_metallb)
     }
 
-    /// The advertisements that decide the method and the eligible nodes.
-    fn primary(&self) -> &[&Advertisement] {
+    /// Returns the advertisements that decide how the address is announced, and which nodes may hold it. These are the
+    /// ARP or NDP advertisements if there are any, and otherwise those for routes.
+    fn arp_or_else_routed(&self) -> &[&Advertisement] {
         if self.is_on_link() { &self.on_link } else { &self.routed }
     }
 
@@ -124,11 +127,12 @@ impl AdvertisedAddress<'_> {
     /// Makes the election of the address's owner prefer the `routing_nodes`, which are those that can announce its
     /// route. That matters only if no node but the owner announces the route.
     fn prefer_routing_nodes(&self, node_rule: &mut NodeRule, routing_nodes: &Selector) {
-        // A route normally comes only from the owner. The exception is an address that is also announced by ARP (is "on
-        // link") and is not used for egress: other nodes announce its route too.
+        // The owner alone announces the route, except if the address is also announced by ARP ("on link") and is not
+        // used for egress.
         let is_routed_only_by_owner =
             !self.is_on_link() || self.service.annotations.is_on("egress");
-        if !is_routed_only_by_owner || *routing_nodes == node_rule.eligible {
+        let can_every_eligible_node_route = *routing_nodes == node_rule.eligible;
+        if !is_routed_only_by_owner || can_every_eligible_node_route {
             return;
         }
 
@@ -165,89 +169,92 @@ impl<'a> Pools<'a> {
     ///
     /// # Errors
     /// No node announces the address.
-    pub(super) fn expose(
+    pub(super) fn announcement_of(
         self,
         name: &Name,
         service: &Service,
         address: IpAddr,
         config: &Config,
-    ) -> Result<Exposure, ServiceCondition> {
-        let mut exposure = Exposure::from_settings(self.rules, service);
-        let pool = self.governing_pool(address, &mut exposure.warnings);
+    ) -> Result<Announcement, ServiceCondition> {
+        let mut announcement = Announcement::from_settings(self.rules, service);
+        let pool = self.governing_pool(address, &mut announcement.warnings);
 
         // An advertisement says by which method, and from which nodes, a pool is announced. An address outside any pool
         // gets an unrestricted one, if the Service has node annotations to apply.
         let unrestricted = Advertisement::default();
         let advertisements = match pool {
-            Some(pool) => self.usable_advertisements(pool, name, &mut exposure.warnings)?,
+            Some(pool) => self.usable_advertisements(pool, name, &mut announcement.warnings)?,
             None if self.requires_pool(service) => {
                 let text = format!("{address} is in no valid IPAddressPool; add it to one");
                 return Err(not_announced(text));
             }
             None if selects_nodes(service) => vec![&unrestricted],
-            None => return Ok(exposure),
+            None => return Ok(announcement),
         };
 
         let (on_link, routed) = advertisements
             .into_iter()
             .partition(|advertisement| self.announce_method(advertisement) == Announce::Link);
         let advertised = AdvertisedAddress { name, service, address, pool, on_link, routed };
-        self.apply_advertisements(&mut exposure, &advertised, config)?;
-        Ok(exposure)
+        self.apply_advertisements(&mut announcement, &advertised, config)?;
+        Ok(announcement)
     }
 
     /// Whether the Service's address may be announced only if it is in a pool, as with MetalLB. That applies while
-    /// kube-vip replaces MetalLB, unless the Service names its addresses in kube-vip's way or the pools have been lost.
+    /// kube-vip replaces MetalLB, with two exceptions. The Service has its own addresses, in the annotation
+    /// `kube-vip.io/loadbalancerIPs`. Or MetalLB's pools were deleted before any agent saw them.
     fn requires_pool(self, service: &Service) -> bool {
         self.policy.metallb.is_some()
             && !service.has_own_addresses()
             && !self.policy.has_lost_pools()
     }
 
-    /// Fills in `exposure`, which says how one address is announced, from its pool's advertisements and the Service's
-    /// annotations: by ARP or by routes, from which nodes, on which interface, and under which Lease.
+    /// Fills in `announcement`, which says how one address is announced, from its pool's advertisements and the
+    /// Service's annotations: by ARP or by routes, from which nodes, on which interface, and under which Lease.
     fn apply_advertisements(
         self,
-        exposure: &mut Exposure,
+        announcement: &mut Announcement,
         advertised: &AdvertisedAddress<'_>,
         config: &Config,
     ) -> Result<(), ServiceCondition> {
         // ARP advertisements decide the method if there are any. Otherwise the route advertisements do.
-        if let Some(first) = advertised.primary().first() {
-            exposure.announce = self.announce_method(first);
+        if let Some(first) = advertised.arp_or_else_routed().first() {
+            announcement.announce = self.announce_method(first);
         }
 
         // Decide which nodes may hold the address, and whether one of them must be elected. `service_rule` comes from
         // the Service's annotations, and `node_rule` adds the restrictions of the advertisements.
-        let service_rule = annotations::node_rule(advertised.service, &mut exposure.warnings)?;
-        let mut node_rule = combine_node_rules(advertised.primary(), &service_rule);
-        self.check_node_rule(&node_rule, &mut exposure.warnings)?;
-        exposure.is_elected = self.needs_election(advertised, &node_rule, exposure.announce);
+        let service_rule = annotations::node_rule(advertised.service, &mut announcement.warnings)?;
+        let mut node_rule = combine_node_rules(advertised.arp_or_else_routed(), &service_rule);
+        self.check_node_rule(&node_rule, &mut announcement.warnings)?;
+        announcement.is_elected =
+            self.needs_election(advertised, &node_rule, announcement.announce);
 
         if advertised.is_routed() {
-            self.add_routes(exposure, advertised, &service_rule, &node_rule, config);
-            advertised.prefer_routing_nodes(&mut node_rule, &exposure.routing_nodes);
+            self.add_routes(announcement, advertised, &service_rule, &node_rule, config);
+            advertised.prefer_routing_nodes(&mut node_rule, &announcement.routing_nodes);
         }
         // Only a pool's ARP advertisements can name interfaces.
         if advertised.pool.is_some() && advertised.is_on_link() {
-            self.choose_interface(exposure, advertised, config);
+            self.choose_interface(announcement, advertised, config);
         }
         // MetalLB may still be announcing an address from one of its pools.
         if advertised.is_metallb() {
-            self.check_metallb_speakers_are_gone(exposure)?;
+            self.check_metallb_speakers_are_gone(announcement)?;
         }
 
-        // Without preferred nodes, the Service's `failback-seconds` has no effect and must not count as a rule.
+        // `node_rule` has inherited the Service's `failback-seconds`, which has no effect without preferred nodes.
+        // Clear it, so that it alone does not give the address a Lease of its own below.
         if service_rule.failback.is_some() && node_rule.preferred.is_empty() {
             node_rule.failback = None;
         }
 
         // An address with its own rule for nodes cannot use the Lease that all Services share.
         let has_node_rule = node_rule != NodeRule::default();
-        if has_node_rule && exposure.is_elected {
-            exposure.rule.nodes = Some(node_rule);
+        if has_node_rule && announcement.is_elected {
+            announcement.rule.nodes = Some(node_rule);
         }
-        exposure.lease = self.dedicated_lease(advertised, has_node_rule);
+        announcement.lease = self.dedicated_lease(advertised, has_node_rule);
         Ok(())
     }
 
@@ -261,7 +268,7 @@ impl<'a> Pools<'a> {
         self.check_some_node_matches(&rule.eligible)?;
 
         for (_, selector) in &rule.preferred {
-            // A condition that `waits` only means that the nodes' labels have not been listed yet.
+            // The error has `waits` set if the nodes' labels have not been listed yet. That deserves no warning.
             if let Err(condition) = self.check_some_node_matches(selector)
                 && !condition.waits
             {
@@ -279,6 +286,8 @@ impl<'a> Pools<'a> {
         node_rule: &NodeRule,
         announce: Announce,
     ) -> bool {
+        // `self.rules` are the agent's settings. Their choice of an election holds only for their own method of
+        // announcing.
         let is_elected_by_default = self.rules.elected && announce == self.rules.announce;
         advertised.is_on_link()
             || !node_rule.preferred.is_empty()
@@ -286,13 +295,13 @@ impl<'a> Pools<'a> {
             || has_own_election(self.rules, advertised.service)
     }
 
-    /// Stores in `exposure` the routes that this node announces for an address, and a selector for all nodes that can
-    /// announce one. Warns if there is no such node.
+    /// Stores in `announcement` the routes that this node announces for an address, and a selector for all nodes that
+    /// can announce one. Warns if there is no such node.
     ///
     /// `service_rule` has the Service's own restrictions on nodes, and `combined_rule` also those of its pool.
     fn add_routes(
         self,
-        exposure: &mut Exposure,
+        announcement: &mut Announcement,
         advertised: &AdvertisedAddress<'_>,
         service_rule: &NodeRule,
         combined_rule: &NodeRule,
@@ -300,37 +309,40 @@ impl<'a> Pools<'a> {
     ) {
         let address = advertised.address;
         let route_advertisements = &advertised.routed;
-        // Each advertisement has its own node selector, so the request adds only the Service's restrictions.
+        // First compute this node's routes. Each advertisement has its own node selector, so pass only the Service's.
         let request = routes::Request {
             address,
             advertisements: route_advertisements,
             nodes: &service_rule.eligible,
             is_metallb: advertised.is_metallb(),
         };
-        routes::add(self, &request, config, exposure);
+        routes::add(self, &request, config, announcement);
 
+        // Then select all nodes that can announce a route.
         let nodes_with_router: Vec<Selector> = route_advertisements
             .iter()
             .map(|advertisement| {
                 routes::nodes_with_router(self.policy, self.manager, advertisement)
             })
             .collect();
-        // If the address is also announced by ARP, `combined_rule` selects the nodes for ARP, and must not limit
-        // routes.
+        // If the address is also announced by ARP ("on link"), `combined_rule` selects the nodes for ARP, and must not
+        // limit routes.
         let eligible =
             if advertised.is_on_link() { &service_rule.eligible } else { &combined_rule.eligible };
-        exposure.routing_nodes = Selector::union(&nodes_with_router).and(eligible);
+        announcement.routing_nodes = Selector::union(&nodes_with_router).and(eligible);
 
-        if let Some(warning) = self.missing_route_warning(address, route_advertisements, exposure) {
-            exposure.warnings.push(warning);
+        if let Some(warning) =
+            self.missing_route_warning(address, route_advertisements, announcement)
+        {
+            announcement.warnings.push(warning);
         }
     }
 
     /// Chooses the interface on which this node announces an address, among those that the pool's layer 2
-    /// advertisements allow for this node. Stores it in `exposure`.
+    /// advertisements allow for this node. Stores it in `announcement`.
     fn choose_interface(
         self,
-        exposure: &mut Exposure,
+        announcement: &mut Announcement,
         advertised: &AdvertisedAddress<'_>,
         config: &Config,
     ) {
@@ -339,15 +351,22 @@ impl<'a> Pools<'a> {
         local.retain(|advertisement| routes::selects_node(self.policy, &advertisement.nodes, node));
 
         let allowed = interface::allowed(&local);
-        interface::choose(exposure, advertised.address, &allowed, self.links, &config.interface);
+        interface::choose(
+            announcement,
+            advertised.address,
+            &allowed,
+            self.links,
+            &config.interface,
+        );
     }
 
     /// Returns the Lease with which the address's owner is elected, or `None` for the one that all Services share.
     /// `has_node_rule` says that some nodes are required or preferred.
     ///
     /// All addresses under a Lease move together. So an address that is restricted to certain nodes or interfaces gets
-    /// its pool's Lease if the whole pool has the same restrictions, and otherwise the Service's own. Some addresses
-    /// that must follow their Pods get the Service's own Lease too.
+    /// its pool's Lease if the whole pool has the same restrictions, and otherwise the Service's own. With
+    /// `externalTrafficPolicy: Local`, an address also gets the Service's own Lease if it is restricted, comes from
+    /// MetalLB, or is announced by both ARP and routes.
     fn dedicated_lease(
         self,
         advertised: &AdvertisedAddress<'_>,
@@ -359,8 +378,7 @@ impl<'a> Pools<'a> {
 
         // The Service's own annotations select nodes.
         let has_own_rule = has_node_rule && selects_nodes(service);
-        // With `externalTrafficPolicy: Local`, the address must be able to move to a node with one of its Pods. This
-        // applies only to the three kinds of address below; a plain one stays under the shared Lease.
+        // Its own Lease lets the address move to a node with one of the Service's Pods.
         let follows_pods = service.policy == "Local"
             && (is_restricted || advertised.is_metallb() || uses_arp_and_routes);
         // The advertisements select only some Services, so others in the pool may have different restrictions.
@@ -372,6 +390,7 @@ impl<'a> Pools<'a> {
         if !is_restricted {
             return None;
         }
+        // An address outside all pools stays under the shared Lease.
         let (pool, _) = advertised.pool?;
         Some(LeaseName {
             namespace: self.namespace.to_owned(),
@@ -404,9 +423,10 @@ impl<'a> Pools<'a> {
         self,
         address: IpAddr,
         routed: &[&Advertisement],
-        exposure: &Exposure,
+        announcement: &Announcement,
     ) -> Option<ServiceCondition> {
-        if exposure.announce == Announce::Routers {
+        // `Routers` is BGP, the only method that has peers.
+        if announcement.announce == Announce::Routers {
             let has_router = routed.iter().any(|advertisement| {
                 routes::has_router(self.policy, self.manager, advertisement, Some(address))
             });
@@ -418,8 +438,8 @@ impl<'a> Pools<'a> {
             }
         }
 
-        // A condition that `waits` only means that the nodes' labels have not been listed yet.
-        match self.check_some_node_matches(&exposure.routing_nodes) {
+        // The error has `waits` set if the nodes' labels have not been listed yet. That deserves no warning.
+        match self.check_some_node_matches(&announcement.routing_nodes) {
             Err(condition) if !condition.waits => Some(not_announced(format!(
                 "{address} gets no route, because no node that may hold it has a router for it; \
                  make the node selectors overlap"
@@ -432,10 +452,10 @@ impl<'a> Pools<'a> {
     /// `externalTrafficPolicy: Local`, only a node with such a Pod announces the route.
     pub(super) fn local_pod_warning(
         self,
-        exposure: &Exposure,
+        announcement: &Announcement,
         slices: &[Arc<Slice>],
     ) -> Option<ServiceCondition> {
-        let nodes = &exposure.routing_nodes;
+        let nodes = &announcement.routing_nodes;
         let has_pod = slices
             .iter()
             .filter(|slice| slice.serves())
@@ -522,12 +542,16 @@ impl<'a> Pools<'a> {
         }
     }
 
-    /// Fails while MetalLB's speakers still announce the address by the same method as `exposure` would, so that it is
-    /// not announced twice.
-    fn check_metallb_speakers_are_gone(self, exposure: &Exposure) -> Result<(), ServiceCondition> {
+    /// Fails while MetalLB's speakers still announce the address by the same method as `announcement` would, so that it
+    /// is not announced twice.
+    fn check_metallb_speakers_are_gone(
+        self,
+        announcement: &Announcement,
+    ) -> Result<(), ServiceCondition> {
         let Some(metallb) = &self.policy.metallb else { return Ok(()) };
-        // `Link` is ARP or NDP, and the other methods use routes.
-        let is_announced_by_metallb = match exposure.announce {
+        // `Link` is ARP or NDP, and the other methods use routes. The `holds_` methods tell whether MetalLB still does
+        // the same.
+        let is_announced_by_metallb = match announcement.announce {
             Announce::Link => metallb.holds_link(),
             _ => metallb.holds_routes(),
         };
@@ -537,13 +561,14 @@ impl<'a> Pools<'a> {
 
         // If the address has a warning, put that into the error, so that the user can fix it before kube-vip takes
         // over.
-        if let Some(warning) = exposure.warnings.first() {
+        if let Some(warning) = announcement.warnings.first() {
             let text = format!("once MetalLB's speakers are gone, {}", warning.text);
             return Err(ServiceCondition::new(warning.reason, text));
         }
 
         let text =
             "MetalLB's speakers announce it; delete their DaemonSet to let kube-vip take over";
+        // This is a normal state, so `waits` suppresses the warning in the log.
         Err(ServiceCondition { reason: "LeftToMetalLB", text: text.to_owned(), waits: true })
     }
 
@@ -599,17 +624,18 @@ fn combine_node_rules(advertisements: &[&Advertisement], service_rule: &NodeRule
 
 /// Builds the condition for a Service in a pool that has no advertisement for it. That is an error in a pool from
 /// MetalLB, but in kube-vip's own pools it is a deliberate setting.
-fn no_advertisement(name: &str, pool: &NamedPool) -> ServiceCondition {
+fn no_advertisement(pool_name: &str, pool: &NamedPool) -> ServiceCondition {
     if pool.is_metallb {
         return not_announced(format!(
-            "no L2Advertisement or BGPAdvertisement covers it in pool {name}; create one, unless \
-             another program announces the pool"
+            "no L2Advertisement or BGPAdvertisement covers it in pool {pool_name}; create one, \
+             unless another program announces the pool"
         ));
     }
 
     let text = format!(
-        "pool {name} leaves announcing to another program; otherwise change its field announce"
+        "pool {pool_name} leaves announcing to another program; otherwise change its field announce"
     );
+    // `waits` suppresses the warning in the log.
     ServiceCondition { reason: "AllocatedOnly", text, waits: true }
 }
 

@@ -8,7 +8,10 @@ use super::Pools;
 use crate::config::ServiceCondition;
 
 impl Pools<'_> {
+    /// Whether a pool declares one of the `addresses` to be a node's own.
     pub(in super::super) fn has_node_address(self, addresses: &[IpAddr]) -> bool {
+        // `node_ports` returns the ports that a pool offers on a node's address. It is unrelated to Kubernetes
+        // NodePorts.
         addresses.iter().any(|address| self.policy.node_ports(*address).is_some())
     }
 
@@ -17,7 +20,7 @@ impl Pools<'_> {
     ///
     /// # Errors
     /// The Service mixes node addresses with others, or has a port that the pool does not allow.
-    pub(in super::super) fn node_address(
+    pub(in super::super) fn check_node_addresses(
         self,
         service: &Service,
         addresses: &[IpAddr],

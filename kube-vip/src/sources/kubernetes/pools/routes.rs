@@ -11,7 +11,7 @@ use kube_vip_kubernetes::nodes::EXCLUDED;
 use kube_vip_kubernetes::pools::policy::{Advertisement, BgpPeer, Kind, Policy, Selector};
 
 use super::super::routers::default_router_id;
-use super::{Exposure, Pools};
+use super::{Announcement, Pools};
 use crate::config::{
     Announce, Config, Password, Peer, Peering, Route, Router, RouterAddress, ServiceCondition,
     Speaker,
@@ -24,8 +24,11 @@ const RESTART_TIME: Duration = Duration::from_secs(120);
 /// RFC 1997.
 const NO_EXPORT: Community = Community::Standard(0xffff, 0xff01);
 
-/// Returns the BGP sessions that the `local` node opens for MetalLB's `BGPPeer` resources. There are none unless
-/// kube-vip replaces MetalLB, or while MetalLB's speaker still has this node's sessions.
+/// Returns the BGP sessions (peerings) that the `local` node opens, one for each of MetalLB's `BGPPeer` resources that
+/// applies to it.
+///
+/// The list is empty if kube-vip does not replace MetalLB. It is also empty while MetalLB's speaker still has this
+/// node's sessions.
 pub(in super::super) fn peerings(policy: &Policy, local: &Peer) -> Vec<Peering> {
     if policy.metallb.as_ref().is_none_or(|metallb| metallb.holds_sessions_of(&local.id)) {
         return Vec::new();
@@ -64,9 +67,10 @@ fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
         source_interface: None,
     };
 
-    // MetalLB's native BGP speaker reaches distant routers even without `ebgpMultiHop`. A peer may have been written
-    // for that speaker unless it uses BFD or has no address, which need FRR. So it counts as multihop too.
-    let is_multihop = peer.multihop || (peer.bfd.is_none() && peer.address.is_some());
+    // MetalLB's native BGP speaker reaches distant routers even without `ebgpMultiHop`, so do the same for any peer
+    // that it supports. It supports peers that have an address and no BFD; the others need FRR.
+    let suits_native_speaker = peer.bfd.is_none() && peer.address.is_some();
+    let is_multihop = peer.multihop || suits_native_speaker;
     let router = Router {
         port: peer.port,
         // An empty password gives `None`. One that is too long was refused when the resource was read.
@@ -142,7 +146,8 @@ pub(super) fn nodes_with_router(
     advertisement: &Advertisement,
 ) -> Selector {
     let mut selectors = Vec::new();
-    // With BGP in kube-vip's own settings, any node may have a router. The empty union then selects all nodes.
+    // MetalLB's peers limit the nodes only if kube-vip's own settings have no BGP. Otherwise any node may have a
+    // router.
     if manager.bgp.is_none() {
         for (name, peer) in enabled_peers(policy) {
             if selects_router(advertisement, Some(name), &address_of(peer)) {
@@ -151,6 +156,7 @@ pub(super) fn nodes_with_router(
         }
     }
 
+    // Without any selectors, `union` returns the empty selector, which matches all nodes.
     Selector::union(selectors).and(&advertisement.nodes)
 }
 
@@ -162,30 +168,30 @@ pub(super) struct Request<'a> {
     pub(super) is_metallb: bool,
 }
 
-/// Computes the BGP routes that this node announces for a pool's address, and stores them in `exposure`, which says how
-/// the address is announced.
+/// Computes the BGP routes that this node announces for a pool's address, and stores them in `announcement`, which says
+/// how the address is announced.
 ///
-/// Host routes go into `exposure.rule.routes`, where `None` means the default of a plain route to every router. Shorter
-/// prefixes go into `exposure.reach.aggregates`.
+/// Host routes (/32 or /128) go into `announcement.rule.routes`. There, `None` is the default of a plain route to every
+/// router, and an empty list means no route at all. Shorter prefixes go into `announcement.reach.aggregates`.
 pub(super) fn add(
     pools: Pools<'_>,
     request: &Request<'_>,
     config: &Config,
-    exposure: &mut Exposure,
+    announcement: &mut Announcement,
 ) {
     let address = request.address;
     let policy = pools.policy;
     let node = &config.local_peer.id;
-    exposure.warnings.extend(oversized_aggregate(policy, request));
+    announcement.warnings.extend(oversized_aggregate(policy, request));
 
     let advertisements = advertisements_of_node(pools, request, node);
     if advertisements.is_empty() {
         // This node announces nothing.
-        exposure.rule.routes = Some(Vec::new());
+        announcement.rule.routes = Some(Vec::new());
         return;
     }
-    // These methods use no BGP routers.
-    if matches!(exposure.announce, Announce::Table | Announce::WireGuard) {
+    // The kernel routing table and WireGuard use no BGP routers, so the default stays.
+    if matches!(announcement.announce, Announce::Table | Announce::WireGuard) {
         return;
     }
 
@@ -199,20 +205,21 @@ pub(super) fn add(
             if prefix == address.into() {
                 host_routes.push(route);
             } else {
-                exposure.reach.aggregates.push((prefix, route));
+                announcement.reach.aggregates.push((prefix, route));
             }
         }
     }
 
     let reaches_every_router = !peerings.is_empty() && host_routes.len() == peerings.len();
-    let is_usual = exposure.announce == Announce::Routers
+    let is_plain_route_to_every_router = announcement.announce == Announce::Routers
         && reaches_every_router
         && host_routes.iter().all(|route| route.attributes == Attributes::default());
-    exposure.rule.routes = if is_usual { None } else { Some(host_routes) };
+    announcement.rule.routes =
+        if is_plain_route_to_every_router { None } else { Some(host_routes) };
 }
 
-/// Returns those advertisements of the `request` that `node` carries out, which are the ones that select it. There are
-/// none if the Service's own selector excludes the node, or if MetalLB would not announce its pool from there.
+/// Returns the advertisements of the `request` that select the local node, whose name is `node`. There are none if the
+/// Service's own selector excludes the node, or if MetalLB would not announce its pool from there.
 fn advertisements_of_node<'a>(
     pools: Pools<'_>,
     request: &Request<'a>,
@@ -222,8 +229,7 @@ fn advertisements_of_node<'a>(
     let mut advertisements = request.advertisements.to_vec();
     advertisements.retain(|advertisement| selects_node(policy, &advertisement.nodes, node));
 
-    // MetalLB skips a node that has the condition `NetworkUnavailable`. `lacks_network` says so of the local node,
-    // which is `node`.
+    // MetalLB skips a node that has the condition `NetworkUnavailable` (`lacks_network`), or the exclusion label.
     let is_excluded_by_metallb =
         request.is_metallb && (pools.lacks_network || has_exclusion_label(policy, node));
     if advertisements.is_empty()
@@ -288,6 +294,7 @@ fn prefixes<'a>(
 
     if let Some(attributes) = oversized {
         let no_export = Attributes { communities: vec![NO_EXPORT], ..Attributes::default() };
+        // If another advertisement asks for the host route anyway, its attributes stay as they are.
         by_prefix.entry(address.into()).or_insert(attributes.over(&no_export));
     }
     by_prefix

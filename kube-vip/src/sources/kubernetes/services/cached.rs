@@ -19,10 +19,10 @@ impl<'a> Builder<'a, '_> {
         let Some(evaluated) = &entry.evaluated else { return false };
         let vips = &evaluated.vips;
 
-        // An exposure says how one address is announced. It depends on the pools, so it is not cached.
-        let Ok(exposures) = self.exposures(name, service, vips) else { return false };
-        for (_, exposure) in &exposures {
-            if !exposure.warnings.is_empty() || exposure.needs_local_pod(service) {
+        // An announcement says how one address is announced. It depends on the pools, so it is not cached.
+        let Ok(announcements) = self.announcements(name, service, vips) else { return false };
+        for (_, announcement) in &announcements {
+            if !announcement.warnings.is_empty() || announcement.needs_local_pod(service) {
                 return false;
             }
         }
@@ -40,7 +40,7 @@ impl<'a> Builder<'a, '_> {
             self.port_owners.insert(address, name);
         }
         self.register_ports(balancers);
-        self.add_or_update_vips(name, service, exposures);
+        self.add_or_update_vips(name, service, announcements);
         self.evaluated.push(Arc::clone(evaluated));
         true
     }
@@ -48,11 +48,13 @@ impl<'a> Builder<'a, '_> {
     /// Whether a Service with these `vips` and `balancers` fits into the limits on addresses, Maglev table slots and
     /// frontends.
     fn has_room_for(&self, vips: &[IpAddr], balancers: &[Arc<LoadBalancer>]) -> bool {
-        let slots: usize = balancers.iter().map(|balancer| capacity::slots(balancer)).sum();
+        // Only the slots beyond each table's default size are limited.
+        let extra_slots: usize =
+            balancers.iter().map(|balancer| capacity::extra_slots_of_port(balancer)).sum();
         let frontends = vips.len() * balancers.len();
 
         self.has_room_for_vips(vips)
-            && self.extra_slots + slots <= MAX_EXTRA_SLOTS
+            && self.extra_slots + extra_slots <= MAX_EXTRA_SLOTS
             && self.frontends() + frontends <= self.config.limits.frontends as usize
     }
 
@@ -72,7 +74,7 @@ impl<'a> Builder<'a, '_> {
 
     /// Returns false at the first load balancer whose backends do not fit.
     fn reserve_backends(&mut self, balancers: &[Arc<LoadBalancer>]) -> bool {
-        let capacity = capacity::for_pods(&self.config.limits);
+        let capacity = capacity::max_pod_backends(&self.config.limits);
         balancers.iter().all(|balancer| self.backends.reserve(balancer, &self.ports, capacity))
     }
 }

@@ -26,7 +26,7 @@ use kube_vip_kubernetes::services::{
     Ingress, Name, Omission, Service, Services as Objects, Slice, Slices,
 };
 
-use self::records::Exposures;
+use self::records::Announcements;
 use self::reservation::Request;
 use super::cache::{Cache, CacheEntry, all_ptr_eq};
 use super::capacity::{self, Backends};
@@ -39,7 +39,7 @@ use crate::config::{
     ServicePorts, TransportAddr, Vip,
 };
 use crate::plan::features;
-use crate::settings::{Class, Services};
+use crate::settings::{Class, Services as ServiceSettings};
 use crate::sources::dns::Names;
 
 /// Prepares `config` for Services. Makes load balancers reachable from all local network namespaces, including Pods,
@@ -60,7 +60,7 @@ pub(super) fn prepare(config: &mut Config) {
 /// `None` means the default Lease.
 pub(super) fn add(
     config: &mut Config,
-    (rules, vip_device): (&Services, Holding),
+    (rules, vip_device): (&ServiceSettings, Holding),
     leases: &[Option<LeaseName>],
     snapshot: &Snapshot<'_>,
     cache: &mut Cache,
@@ -73,7 +73,8 @@ pub(super) fn add(
     let mut changed_cache_entries = builder.add_all(&own_services, slices, cache);
 
     if builder.is_full {
-        // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
+        // Not all Services fit. Instead of dropping the newest, retry in an order that favours the namespaces that use
+        // the least.
         own_services = in_fair_share_order(&own_services, slices, snapshot.names, config);
 
         // Free the first pass's results before the second pass allocates its own.
@@ -155,7 +156,7 @@ fn nodes_by_address(nodes: &Nodes) -> HashMap<IpAddr, &String> {
 /// Skips the names beyond a namespace's quota. Also skips Services with `ddns`, which get their address from DHCP.
 pub(super) fn names<'a>(
     services: &'a Objects,
-    rules: &'a Services,
+    rules: &'a ServiceSettings,
 ) -> impl Iterator<Item = (String, Option<Arc<str>>)> {
     let mut names = Vec::new();
     let mut counts: HashMap<&str, usize> = HashMap::new();
@@ -183,8 +184,9 @@ fn is_ours(service: &Service, class: &Class) -> bool {
 }
 
 struct Builder<'a, 'c> {
-    rules: &'c Services,
-    holding: Holding,
+    rules: &'c ServiceSettings,
+    /// The device to which routed VIPs are assigned.
+    vip_device: Holding,
     leases: &'c [Option<LeaseName>],
     /// Port owners from the first pass, which still win conflicts after fair-share reordering.
     first_pass_port_owners: HashMap<TransportAddr, &'a Name>,
@@ -224,17 +226,17 @@ impl<'a, 'c> Builder<'a, 'c> {
     /// own Lease are spread over `leases`, in which `None` means the default Lease.
     fn new(
         config: &'c Config,
-        rules: &'c Services,
+        rules: &'c ServiceSettings,
         vip_device: Holding,
         leases: &'c [Option<LeaseName>],
         snapshot: &'c Snapshot<'c>,
-        nodes: &'c HashMap<IpAddr, &'c String>,
+        node_by_address: &'c HashMap<IpAddr, &'c String>,
     ) -> Self {
         let vips = config.vips.iter().map(|(address, vip)| (*address, Arc::new(vip.clone())));
 
         Self {
             rules,
-            holding: vip_device,
+            vip_device,
             leases,
             first_pass_port_owners: HashMap::new(),
             port_owners: HashMap::new(),
@@ -251,7 +253,7 @@ impl<'a, 'c> Builder<'a, 'c> {
             address_rules: BTreeMap::new(),
             reaches: BTreeMap::new(),
             depends_on_pods: false,
-            node_by_address: nodes,
+            node_by_address,
             names: snapshot.names,
             evaluated: Vec::new(),
             config,
@@ -263,7 +265,7 @@ impl<'a, 'c> Builder<'a, 'c> {
         if self.is_full {
             return None;
         }
-        Some(self.backends.spare(capacity::for_pods(&self.config.limits)))
+        Some(self.backends.spare(capacity::max_pod_backends(&self.config.limits)))
     }
 
     /// Adds the given Services in order, using their results in `cache` where those still apply. Returns the cache
@@ -304,10 +306,10 @@ impl<'a, 'c> Builder<'a, 'c> {
 
         // Results that turn out equal to the old ones keep their `Arc`, so that later stages can skip them.
         let old_balancers = cached.map_or(&[][..], |entry| &entry.balancers);
-        let old_evaluated = cached.and_then(|entry| entry.evaluated.as_ref());
-        let (evaluated, balancers) = self.add_uncached(name, service, slices, old_balancers);
-        let evaluated = reuse(old_evaluated, evaluated);
-        self.evaluated.push(Arc::clone(&evaluated));
+        let old_result = cached.and_then(|entry| entry.evaluated.as_ref());
+        let (new_result, balancers) = self.add_uncached(name, service, slices, old_balancers);
+        let result = reuse(old_result, new_result);
+        self.evaluated.push(Arc::clone(&result));
 
         // `add_uncached` sets this flag if its result depends on where the Pods run. Read it, and reset it for the next
         // Service.
@@ -320,13 +322,13 @@ impl<'a, 'c> Builder<'a, 'c> {
             return None;
         }
 
-        // An entry without `evaluated` makes the next pass evaluate the Service again.
-        let is_reusable = !depends_on_pods && is_cacheable(service, &evaluated);
+        // An entry without a result makes the next pass evaluate the Service again.
+        let is_reusable = !depends_on_pods && is_cacheable(service, &result);
         Some(CacheEntry {
             service: Arc::clone(service),
             slices: slices.into(),
             balancers: balancers.into(),
-            evaluated: is_reusable.then_some(evaluated),
+            evaluated: is_reusable.then_some(result),
         })
     }
 
@@ -353,11 +355,12 @@ impl<'a, 'c> Builder<'a, 'c> {
             }
         };
 
-        // Only an unserved Service records its last owner, and the status to write (`true_status`). For a served one,
-        // every status update by its owner would otherwise change the configuration.
+        // An unserved Service records its last owner, and the status that must be written (`true_status`). A served one
+        // does not, or else each status update would change the configuration.
         if evaluated.vips.is_empty() {
             evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
-            evaluated.true_status = status_to_write(service, evaluated.true_status.take());
+            let status_from_try_add = evaluated.true_status.take();
+            evaluated.true_status = status_to_write(service, status_from_try_add);
         }
         (evaluated, balancers)
     }
@@ -367,17 +370,20 @@ impl<'a, 'c> Builder<'a, 'c> {
         self.vips.len() + new <= LEASES
     }
 
-    /// Returns the other Service that holds this address and port: one that was added earlier in this pass, or one that
-    /// won it in the first pass, before the Services were reordered for fairness.
+    /// Returns the Service other than `name` that holds this address and port.
+    ///
+    /// If not all Services fit, they are added a second time in a fairer order. The winners of the first pass then keep
+    /// their ports.
     fn conflicting_service(&self, address: &TransportAddr, name: &Name) -> Option<&'a Name> {
         if let Some(owner) = self.port_owners.get(address) {
             return Some(owner);
         }
+        // The winner of the first pass may be this very Service.
         self.first_pass_port_owners.get(address).copied().filter(|owner| *owner != name)
     }
 
     /// Records that a capacity limit was hit, and returns the error.
-    fn mark_full(&mut self, limit: usize, what: &str, remedy: &str) -> ServiceCondition {
+    fn mark_full_with_error(&mut self, limit: usize, what: &str, remedy: &str) -> ServiceCondition {
         self.is_full = true;
         let why = format!(
             "the limit of {limit} {what} is reached, and namespaces that use fewer have \
@@ -390,7 +396,7 @@ impl<'a, 'c> Builder<'a, 'c> {
     /// beyond the default size.
     fn register_ports(&mut self, balancers: &[Arc<LoadBalancer>]) {
         for balancer in balancers {
-            self.extra_slots += capacity::slots(balancer);
+            self.extra_slots += capacity::extra_slots_of_port(balancer);
 
             for vip in balancer.vips.iter().flatten() {
                 let address = (*vip, balancer.port, balancer.protocol);
@@ -414,26 +420,29 @@ impl<'a, 'c> Builder<'a, 'c> {
         let vips = self.resolve_vips(evaluated, service)?;
 
         // Decide how each address is announced.
-        let exposures = match self.exposures(name, service, &vips) {
-            Ok(exposures) => exposures,
+        let announcements = match self.announcements(name, service, &vips) {
+            Ok(announcements) => announcements,
             Err(condition) => {
-                // Nobody announces the addresses, but they still go into the status to write (`true_status`).
-                evaluated.true_status = addresses::admitted_status(service, &vips);
+                // The addresses are not announced, but belong to the Service. So they go into the status to write
+                // (`true_status`).
+                evaluated.true_status = addresses::status_with_vips(service, &vips);
                 return Err(condition);
             }
         };
 
-        let warnings: BTreeSet<_> =
-            exposures.iter().flat_map(|(_, exposure)| exposure.warnings.clone()).collect();
+        let warnings: BTreeSet<_> = announcements
+            .iter()
+            .flat_map(|(_, announcement)| announcement.warnings.clone())
+            .collect();
         evaluated.troubles.extend(warnings);
 
         let request = Request { name, service, slices, vips: &vips };
-        self.check_endpoints(evaluated, &request, &exposures)?;
+        self.check_endpoints(evaluated, &request, &announcements)?;
 
-        // `LEASES` is the number of VIPs that fit into the eBPF maps.
         if !self.has_room_for_vips(&vips) {
+            let max_vips = LEASES;
             let remedy = "several Services may share one";
-            let limit_error = self.mark_full(LEASES, "addresses", remedy);
+            let limit_error = self.mark_full_with_error(max_vips, "addresses", remedy);
             return Err(limit_error);
         }
 
@@ -441,7 +450,7 @@ impl<'a, 'c> Builder<'a, 'c> {
         // A Service that has got no port needs its VIPs only if a feature such as egress uses them.
         if !balancers.is_empty() || features::needs_no_port(service) {
             self.register_ports(&balancers);
-            self.add_or_update_vips(name, service, exposures);
+            self.add_or_update_vips(name, service, announcements);
             evaluated.vips = vips;
         }
         Ok(balancers)
@@ -449,13 +458,13 @@ impl<'a, 'c> Builder<'a, 'c> {
 
     /// Fails if the Service must not be announced until it has a ready endpoint.
     ///
-    /// Two lesser problems become warnings in `evaluated.troubles`: the Service is draining its last connections, or no
-    /// Pod runs on a node that may announce its route.
+    /// Two lesser problems are added to the Service's conditions (`evaluated.troubles`) as warnings: the Service is
+    /// draining its last connections, or no Pod runs on a node that may announce its route.
     fn check_endpoints(
         &mut self,
         evaluated: &mut config::Service,
         request: &Request<'_, '_>,
-        exposures: &Exposures,
+        announcements: &Announcements,
     ) -> Result<(), ServiceCondition> {
         let Request { name, service, slices, vips } = *request;
 
@@ -463,11 +472,12 @@ impl<'a, 'c> Builder<'a, 'c> {
         if is_draining {
             evaluated.troubles.push(pending::no_endpoints(vips, slices, is_draining));
         } else if awaits_endpoints(self.rules, service, slices) {
-            // Some controllers create endpoints only once the status has an address. So set the status to write.
-            evaluated.true_status = addresses::admitted_status(service, vips);
+            // Some controllers create endpoints only once the status has an address. So the addresses still go into
+            // `true_status`, which is the status that the agent writes.
+            evaluated.true_status = addresses::status_with_vips(service, vips);
             return Err(pending::no_endpoints(vips, slices, is_draining));
         } else {
-            evaluated.troubles.extend(self.check_local_pod(service, exposures, slices));
+            evaluated.troubles.extend(self.check_local_pod(service, announcements, slices));
         }
         Ok(())
     }
@@ -481,15 +491,16 @@ impl<'a, 'c> Builder<'a, 'c> {
     ) -> Result<Vec<IpAddr>, ServiceCondition> {
         let (vips, dns_error) = addresses::resolve(service, self.names)?;
 
-        // A pool may hand out a node's own address. The Service then gets only a status to write (`true_status`), and
-        // no VIP. That is no fault, but the `Err` ends its evaluation.
+        // A node's address is allowed if a pool hands it out. The Service then gets no VIP, only a status
+        // (`true_status`). Its condition is informational, and `Err` just ends the evaluation.
         if let Some(pools) = self.pools
-            && let Some(note) = pools.node_address(service, &vips)?
+            && let Some(informational) = pools.check_node_addresses(service, &vips)?
         {
-            evaluated.true_status = addresses::admitted_status(service, &vips);
-            return Err(note);
+            evaluated.true_status = addresses::status_with_vips(service, &vips);
+            return Err(informational);
         }
 
+        // Any other use of a node's address is refused.
         for vip in &vips {
             if let Some(node) = self.node_by_address.get(vip) {
                 let why = format!(
@@ -510,8 +521,8 @@ impl<'a, 'c> Builder<'a, 'c> {
 
 /// Returns the load balancer status to write for a Service that is not served, or `None` if it needs no change.
 ///
-/// `admitted` lists the addresses that the Service has been granted all the same. Without it, the present status only
-/// loses its stale addresses.
+/// Such a Service may still own addresses, for example while it waits for endpoints. `admitted` is then the status that
+/// lists them. Otherwise the present status only loses its stale addresses.
 fn status_to_write(service: &Service, admitted: Option<Vec<Ingress>>) -> Option<Vec<Ingress>> {
     match admitted {
         Some(status) if addresses::is_published(service, &status) => None,
@@ -529,12 +540,16 @@ fn without_addresses(name: &Name, service: &Service) -> config::Service {
         vips: Vec::new(),
         ports: Vec::new(),
         last_owner: None,
+        // The status that the agent must write, if any.
         true_status: None,
+        // The Service's conditions.
         troubles: Vec::new(),
     }
 }
 
-/// Whether the Service is served in full, and uses neither source ranges nor DNS names.
+/// Whether the Service's result can be cached. It must be served in full. It must not use DNS names, which can change
+/// while the Service does not. Nor may it use source ranges, because a cache hit does not count them against their
+/// limit.
 fn is_cacheable(service: &Service, evaluated: &config::Service) -> bool {
     evaluated.troubles.is_empty()
         && evaluated.ports.len() == service.ports.len()
@@ -542,8 +557,8 @@ fn is_cacheable(service: &Service, evaluated: &config::Service) -> bool {
         && addresses::names(service).next().is_none()
 }
 
-/// Returns an error if one of the Service's EndpointSlices was dropped because it is invalid (`Sense`) or over quota
-/// (`Room`). Of several errors, the same one is always chosen.
+/// Returns an error if one of the Service's EndpointSlices was dropped. A slice's `lacks` gives the reason: it is
+/// invalid (`Sense`), or over quota (`Room`). Of several errors, the same one is always chosen.
 fn dropped_slice_condition(name: &Name, slices: &[Arc<Slice>]) -> Option<ServiceCondition> {
     let errors = slices.iter().filter_map(|slice| match &slice.lacks {
         Some(Omission::Sense(why)) => {

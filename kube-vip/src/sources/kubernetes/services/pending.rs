@@ -54,6 +54,7 @@ pub(super) fn no_endpoints(
              set the annotation kube-vip.io/allow-reconcile-without-endpoints: \"true\""
         )
     };
+    // Waiting for endpoints is normal, so `waits` suppresses the warning in the log.
     ServiceCondition { reason: "NoEndpoints", text, waits: true }
 }
 
@@ -67,7 +68,9 @@ pub(super) fn left_to_other_balancer(
 }
 
 /// Detects a probable typo in a Service's `loadBalancerClass`: this agent does not serve the class, but it resembles
-/// kube-vip's, and no other load balancer has taken the Service. Returns an entry that only reports that.
+/// kube-vip's, and no other load balancer has taken the Service.
+///
+/// Returns a configuration entry without addresses or ports, whose only purpose is to report the typo.
 pub(super) fn wrong_class(
     name: &Name,
     service: &Service,
@@ -96,7 +99,7 @@ pub(super) fn wrong_class(
     );
 
     let mut unserved = super::without_addresses(name, service);
-    // This is the entry's only condition. `waits` keeps it from being logged as a warning.
+    // `troubles` lists the entry's conditions. `waits` keeps this one from being logged as a warning.
     unserved.troubles = vec![ServiceCondition { reason: "ClassNotServed", text, waits: true }];
     Some(Arc::new(unserved))
 }

@@ -30,7 +30,7 @@ pub(super) struct Request<'a, 'r> {
 }
 
 /// A port, with the addresses on which no other Service has it.
-struct FreePort<'r> {
+struct GrantedPort<'r> {
     port: &'r Port,
     protocol: Protocol,
     vips: Vec<IpAddr>,
@@ -70,7 +70,7 @@ impl<'a> Builder<'a, '_> {
         };
 
         entry.ports.reserve_exact(free_ports.len());
-        for FreePort { port, protocol, vips } in free_ports {
+        for GrantedPort { port, protocol, vips } in free_ports {
             entry.ports.push(IngressPort { port: port.port, protocol: port.protocol });
             for vip in vips {
                 self.port_owners.insert((vip, port.port, protocol), request.name);
@@ -85,7 +85,7 @@ impl<'a> Builder<'a, '_> {
         &self,
         request: &Request<'_, 'r>,
         conditions: &mut Vec<ServiceCondition>,
-    ) -> Result<Vec<FreePort<'r>>, ServiceCondition> {
+    ) -> Result<Vec<GrantedPort<'r>>, ServiceCondition> {
         let mut free_ports = Vec::new();
         for port in &request.service.ports {
             let protocol = ports::protocol(port)?;
@@ -100,7 +100,7 @@ impl<'a> Builder<'a, '_> {
             }
 
             if !vips.is_empty() {
-                free_ports.push(FreePort { port, protocol, vips });
+                free_ports.push(GrantedPort { port, protocol, vips });
             }
         }
         Ok(free_ports)
@@ -113,7 +113,7 @@ impl<'a> Builder<'a, '_> {
     fn build_balancers(
         &mut self,
         request: &Request<'_, '_>,
-        granted_ports: &[FreePort<'_>],
+        granted_ports: &[GrantedPort<'_>],
         old_balancers: &[Arc<LoadBalancer>],
         conditions: &mut Vec<ServiceCondition>,
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
@@ -126,9 +126,9 @@ impl<'a> Builder<'a, '_> {
         let table_size = self.choose_table_size(service, frontends, conditions);
         let is_left_to_proxy = self.check_if_proxy_balances(service, slices, conditions);
 
-        let max_backends = capacity::for_pods(&self.config.limits);
+        let max_backends = capacity::max_pod_backends(&self.config.limits);
         let mut balancers = Vec::with_capacity(granted_ports.len());
-        for &FreePort { port, protocol, ref vips } in granted_ports {
+        for &GrantedPort { port, protocol, ref vips } in granted_ports {
             let mut balancer = ports::balancer(
                 (name, service),
                 (port, protocol),
@@ -147,7 +147,8 @@ impl<'a> Builder<'a, '_> {
 
             conditions.extend(ports::unsupported(&balancer));
             if !self.backends.reserve(&balancer, &self.ports, max_backends) {
-                let limit_error = self.mark_full(max_backends, "backends", CAPACITY_HINT);
+                let limit_error =
+                    self.mark_full_with_error(max_backends, "backends", CAPACITY_HINT);
                 return Err(limit_error);
             }
 
@@ -170,8 +171,8 @@ impl<'a> Builder<'a, '_> {
         slices: &[Arc<Slice>],
         conditions: &mut Vec<ServiceCondition>,
     ) -> bool {
-        let reason =
-            ports::unusable_endpoints(service, slices).or_else(|| ports::proxy_feature(service));
+        let reason = ports::endpoints_left_to_proxy(service, slices)
+            .or_else(|| ports::proxy_feature(service));
         let is_left_to_proxy = reason.is_some() || ports::is_announce_only(self.rules, service);
         conditions.extend(reason);
         is_left_to_proxy
@@ -181,12 +182,12 @@ impl<'a> Builder<'a, '_> {
     fn check_room(&mut self, frontends: usize, ranges: usize) -> Result<(), ServiceCondition> {
         if self.source_ranges + ranges > RANGES {
             let what = "source ranges (counted per port and address)";
-            return Err(self.mark_full(RANGES, what, "use fewer ranges"));
+            return Err(self.mark_full_with_error(RANGES, what, "use fewer ranges"));
         }
 
         let max_frontends = self.config.limits.frontends as usize;
         if self.frontends() + frontends > max_frontends {
-            return Err(self.mark_full(max_frontends, "ports", CAPACITY_HINT));
+            return Err(self.mark_full_with_error(max_frontends, "ports", CAPACITY_HINT));
         }
         Ok(())
     }
@@ -207,28 +208,35 @@ impl<'a> Builder<'a, '_> {
         }
 
         let effect = "using the default table size";
-        conditions.push(self.mark_full(MAX_EXTRA_SLOTS, "extra table slots", effect));
+        conditions.push(self.mark_full_with_error(MAX_EXTRA_SLOTS, "extra table slots", effect));
         TABLE_SIZE
     }
 
     /// Whether a Service that does not fit into the eBPF maps can be left to the service proxy.
     ///
     /// The agent must write statuses, because the proxy learns the addresses from them. The addresses must not be
-    /// guarded, because a guard drops traffic to every port that is missing from the maps.
-    fn can_leave_to_proxy(&self, request: &Request<'_, '_>, free_ports: &[FreePort<'_>]) -> bool {
-        self.rules.writes
+    /// guarded, because a guard drops traffic to every port that is missing from the maps. And the number of such ports
+    /// is limited, because each still takes memory.
+    fn can_leave_to_proxy(
+        &self,
+        request: &Request<'_, '_>,
+        granted_ports: &[GrantedPort<'_>],
+    ) -> bool {
+        let writes_statuses = self.rules.writes;
+        writes_statuses
             && !self.needs_port_guard(request.service)
-            && self.ports_left_to_proxy + frontend_count(free_ports) <= MAX_EXCESS_PORTS
+            && self.ports_left_to_proxy + frontend_count(granted_ports) <= MAX_EXCESS_PORTS
     }
 
     /// Builds load balancers without any eBPF map entries, for a Service that does not fit and is left to the service
     /// proxy.
     ///
-    /// Each VIP gets one, for its first free port. That suffices for elections and routes to follow the Service's Pods.
+    /// Each VIP gets one, for its first free port. Its backends tell the agent where the Service's Pods run, which
+    /// elections and routes depend on.
     fn placeholder_balancers(
         &self,
         request: &Request<'_, '_>,
-        free_ports: &[FreePort<'_>],
+        free_ports: &[GrantedPort<'_>],
     ) -> Vec<Arc<LoadBalancer>> {
         let Request { name, service, slices, vips } = *request;
 
@@ -244,7 +252,8 @@ impl<'a> Builder<'a, '_> {
                 ports::balancer((name, service), port, vec![*vip], slices, source_ranges);
             // No Maglev table is built, so ignore a larger size that the Service may ask for.
             balancer.table_size = TABLE_SIZE;
-            // A draining Service takes no new clients. With `Refuse`, a port without endpoints justifies no route.
+            // A draining Service must attract no new clients. `Refuse` means that a port without endpoints gets no
+            // route.
             if self.draining.contains(name) {
                 balancer.all_down = AllDown::Refuse;
             }
@@ -268,7 +277,7 @@ fn allowed_sources(
     if ports::inverts_source_ranges(service) { None } else { sources }
 }
 
-fn frontend_count(free_ports: &[FreePort<'_>]) -> usize {
+fn frontend_count(free_ports: &[GrantedPort<'_>]) -> usize {
     free_ports.iter().map(|port| port.vips.len()).sum()
 }
 

@@ -55,11 +55,13 @@ impl SurveyAnalysis<'_> {
         self.holder_of_installation_lease(name, lease)
     }
 
-    /// Returns the other kube-vip installation that holds the election Lease of a single Service, going by who wrote
-    /// the Service's status. Returns `None` if the Service's address is registered to this installation, or if the
-    /// Lease has the legacy format that Go kube-vip writes.
+    /// Returns the other kube-vip installation that holds the election Lease of a single Service. The holder is assumed
+    /// to be whoever wrote the Service's status.
+    ///
+    /// Returns `None` if our own address registry lists the Service's address, or if the Lease has Go kube-vip's legacy
+    /// format.
     fn holder_of_service_lease(&self, service: &Service, lease: &Lease) -> Option<Balancer> {
-        let is_in_our_registry = self.registered_lease(service).is_some();
+        let is_in_our_registry = self.lease_in_our_registry(service).is_some();
         if is_in_our_registry || lease.snapshot.is_legacy {
             return None;
         }
@@ -74,7 +76,7 @@ impl SurveyAnalysis<'_> {
         lease: &Lease,
     ) -> Option<(Balancer, BTreeSet<String>)> {
         let balancer = installation_with_lease(&name.name)?;
-        if balancer == self.identity.balancer() && self.is_among_own_leases(name) {
+        if balancer == self.identity.balancer() && self.is_our_lease_or_in_our_namespace(name) {
             return None;
         }
 
@@ -93,8 +95,9 @@ impl SurveyAnalysis<'_> {
     pub(super) fn is_written_by_go_kube_vip(&self, name: &LeaseName, lease: &Lease) -> bool {
         let is_for_services = self.is_services_lease(name, lease);
 
-        // Go kube-vip writes Leases in the legacy format, but so did the first releases of this program. Those sent no
-        // User-Agent, and their Node's annotation lacks a field (`claims`) that later releases set.
+        // The legacy format points to Go kube-vip, but the first releases of this program wrote it too. Two signs
+        // identify those releases. Their Node annotation has no `claims` field. And they sent no User-Agent, from which
+        // the API server derives the Lease's field manager.
         let holder = &lease.snapshot.record.holder;
         let holder_runs_early_release =
             self.cluster.nodes.get(holder).is_some_and(peer_annotation::sends_no_claims);
@@ -124,16 +127,17 @@ impl SurveyAnalysis<'_> {
     }
 
     /// Whether this is the agents' main Lease, or any in their namespace.
-    fn is_among_own_leases(&self, name: &LeaseName) -> bool {
+    fn is_our_lease_or_in_our_namespace(&self, name: &LeaseName) -> bool {
         name.namespace == self.identity.namespace || *name == self.identity.lease
     }
 
     /// Infers which `loadBalancerClass` values the holder of another kube-vip's Lease serves, from the Services whose
     /// `vipHost` annotation names the holder's node. Returns none if the Lease may be forged.
     fn classes_of_holder(&self, name: &LeaseName, lease: &Lease) -> BTreeSet<String> {
-        // Tenants cannot write to our namespace or to `kube-system`, but could forge a Lease in their own. Such a Lease
-        // counts only while this installation is new, so that it cannot take Services from an established one.
-        let is_trusted = self.is_among_own_leases(name) || name.namespace == "kube-system";
+        // A tenant could forge a Lease in its own namespace, to take Services away from an established installation. So
+        // a Lease outside our namespace and `kube-system` counts only while this installation is new.
+        let is_trusted =
+            self.is_our_lease_or_in_our_namespace(name) || name.namespace == "kube-system";
         if !is_trusted && !self.is_new_installation() {
             return BTreeSet::new();
         }
@@ -147,7 +151,7 @@ impl SurveyAnalysis<'_> {
         let mut classes = BTreeSet::new();
         for service in candidates {
             if service.annotations.get("vipHost") == Some(holder)
-                && !self.is_evidently_ours(service, name)
+                && !self.has_our_address_or_status(service, name)
             {
                 classes.insert(class_of(service).to_owned());
             }
@@ -161,18 +165,20 @@ impl SurveyAnalysis<'_> {
         classes
     }
 
-    /// Whether a Service is served by this installation rather than by the holder of `foreign_lease`, although both
-    /// may run on the same node.
-    fn is_evidently_ours(&self, service: &Service, foreign_lease: &LeaseName) -> bool {
+    /// Whether the address or the status of a Service shows that this installation serves it, rather than by the holder
+    /// of `foreign_lease`, although both may run on the same node.
+    fn has_our_address_or_status(&self, service: &Service, foreign_lease: &LeaseName) -> bool {
         let is_held_under_other_lease =
-            self.registered_lease(service).is_some_and(|lease| lease != foreign_lease)
+            self.lease_in_our_registry(service).is_some_and(|lease| lease != foreign_lease)
                 && self.has_address_we_hold(service);
-        // Only an installation with a name can tell its own statuses from those of Go kube-vip.
+        // Only an installation with a name can tell its own statuses from those of Go kube-vip. An empty status counts
+        // as ours.
         let has_our_status = self.identity.has_installation_name()
             && self.identity.foreign_status_writer(service).is_none();
         is_held_under_other_lease || has_our_status
     }
 
+    /// Returns the Service that `lease` belongs to, if it is a per-Service Lease. Those are named `kubevip-SERVICE`.
     fn service_with_lease(&self, lease: &LeaseName) -> Option<&Service> {
         let name = Name::new(&lease.namespace, lease.name.strip_prefix("kubevip-")?);
         self.cluster.services.get(&name).map(|service| &**service)
@@ -180,14 +186,16 @@ impl SurveyAnalysis<'_> {
 
     /// Whether this installation is new: none of the Leases that it uses was created more than [`SETTLING_TIME`] ago.
     ///
-    /// Evidence that tenants can forge, such as a Lease in their namespace, is fully trusted only during that time.
+    /// Tenants can forge signs of another load balancer, such as a Lease in their namespace. Only a new installation
+    /// trusts such signs fully, so that they cannot take Services away from an established one.
     pub(super) fn is_new_installation(&self) -> bool {
         let allocator_lease = self.identity.installation.allocator_lease();
         // The registry is the Lease in which our agents list the addresses that they announce.
         let registry_lease = self.identity.store_lease_name(REGISTRY);
 
         for (name, (lease, _)) in &self.survey.leases {
-            // Go kube-vip, the older implementation, may use the same Lease for Services, in the legacy format.
+            // We have two election Leases: one for Services, and one for the allocator. The first is not ours if it has
+            // the legacy format, because Go kube-vip may use the same name.
             let is_own_election = if *name == self.identity.lease {
                 !lease.snapshot.is_legacy
             } else {
@@ -222,8 +230,9 @@ impl SurveyAnalysis<'_> {
 }
 
 /// Identifies the holder of the election Lease of kube-vip-cloud-provider, an address allocator. Returns that
-/// controller, which takes the Services without a class, or `None` if a kube-vip agent has written the Lease.
+/// controller and the `loadBalancerClass` values that it serves, or `None` if a kube-vip agent has written the Lease.
 fn holder_of_cloud_provider_lease(lease: &Lease) -> Option<(Balancer, BTreeSet<String>)> {
+    // The field manager comes from the writer's User-Agent. The first releases of this program sent none.
     let is_agent = lease.manager == "kube-vip" || lease.manager == MANAGER_WITHOUT_USER_AGENT;
     if is_agent {
         return None;

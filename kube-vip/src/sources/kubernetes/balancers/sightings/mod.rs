@@ -15,7 +15,7 @@ use super::filter::was_served;
 use super::identity::Identity;
 use super::survey::Survey;
 use crate::settings::Takeover;
-use crate::sources::kubernetes::addresses::in_status;
+use crate::sources::kubernetes::addresses::ips_in_status;
 
 /// The Lease for Services of Go kube-vip and of the unnamed installation.
 pub(super) const GO_LEASE: &str = "plndr-svcs-lock";
@@ -25,15 +25,16 @@ pub(super) const GO_LEASE: &str = "plndr-svcs-lock";
 pub(super) struct Cluster {
     pub(super) services: Services,
     /// The last output of the filter.
-    pub(super) filtered: Services,
+    pub(super) last_published: Services,
     pub(super) nodes: Nodes,
     /// The load balancers that have been seen running.
     pub(super) known_balancers: BTreeSet<Balancer>,
 }
 
 impl Cluster {
+    /// Whether this agent was serving the Service when the search for other load balancers began.
     pub(super) fn is_served(&self, name: &Name, service: &Service) -> bool {
-        was_served(&self.filtered, name, service)
+        was_served(&self.last_published, name, service)
     }
 }
 
@@ -53,13 +54,13 @@ impl<'a> SurveyAnalysis<'a> {
     /// the API server, and the replies to ARP or NDP probes for its Services' addresses.
     pub(super) fn detected_balancers(&self) -> OtherBalancers {
         let mut found = self.balancers_seen_in_api();
-        for (balancer, services) in self.services_by_foreign_writer() {
+        for (balancer, services) in self.services_by_status_writer() {
             if let Some((state, evidence)) = self.state_from_probes(&balancer, &services) {
                 record_evidence(&mut found, balancer.clone(), state, evidence);
             }
 
-            // A load balancer is assumed to serve the classes of the Services whose status it has written. A tenant
-            // could forge a status to block a whole class, so this is believed only while the installation is new.
+            // A load balancer is assumed to serve the classes of the Services whose status it has written. Only a new
+            // installation assumes that. Otherwise a tenant could forge a status, and take a whole class away from us.
             if let Some(presence) = found.get_mut(&balancer)
                 && self.is_new_installation()
             {
@@ -87,7 +88,7 @@ impl<'a> SurveyAnalysis<'a> {
         self.remove_own_classes_from_go_kube_vip(&mut found);
         self.remove_go_kube_vip_if_replaced(&mut found);
 
-        let services_by_writer = self.services_by_foreign_writer();
+        let services_by_writer = self.services_by_status_writer();
         found.retain(|balancer, presence| {
             services_by_writer.contains_key(balancer) || self.is_competitor(balancer, presence)
         });
@@ -137,7 +138,7 @@ impl<'a> SurveyAnalysis<'a> {
         let found = self.balancers_seen_in_api();
 
         let mut candidates = BTreeMap::new();
-        for (balancer, services) in self.services_by_foreign_writer() {
+        for (balancer, services) in self.services_by_status_writer() {
             if found.get(&balancer).is_none_or(|presence| presence.state != State::Running) {
                 candidates.insert(balancer, self.foreign_addresses(&services));
             }
@@ -152,12 +153,14 @@ impl<'a> SurveyAnalysis<'a> {
     }
 
     /// Whether another load `balancer` would contend with this installation: it allocates addresses too, holds our
-    /// Lease, or serves one of our `loadBalancerClass` values. `presence` is what is known about it.
+    /// Lease, or serves one of our `loadBalancerClass` values. `presence` is what is known about it. A load balancer
+    /// that we cooperate with never counts.
     fn is_competitor(&self, balancer: &Balancer, presence: &Presence) -> bool {
         if self.identity.works_with(balancer) {
             return false;
         }
 
+        // `CloudProvider` is kube-vip-cloud-provider, which allocates addresses.
         *balancer == Balancer::CloudProvider
             || presence.has_our_lease
             || self.serves_one_of_our_classes(presence)
@@ -165,8 +168,9 @@ impl<'a> SurveyAnalysis<'a> {
 
     /// Whether taking our usual Lease would leave Services of Go kube-vip, the older implementation, unserved.
     ///
-    /// That happens if Go kube-vip uses the same Lease for Services without a class, which this installation ignores.
-    /// It applies even while Go kube-vip is down, unless the user has asked for a takeover.
+    /// Go kube-vip serves Services only while it holds that Lease. If we held it and ignored the Services without a
+    /// class, nobody would serve them. This applies even while Go kube-vip is down, unless the user has asked for a
+    /// takeover.
     fn would_block_go_kube_vip(&self) -> bool {
         if self.identity.selects_class(NO_CLASS) || self.identity.takeover == Takeover::Requested {
             return false;
@@ -198,20 +202,22 @@ impl<'a> SurveyAnalysis<'a> {
     /// Whether this agent may be part of a rolling update that replaces Go kube-vip, the older implementation, within
     /// one DaemonSet or one set of static Pods. `go_kube_vip` is what is known about it.
     fn may_be_in_rolling_update(&self, go_kube_vip: &Presence) -> bool {
-        // If Go kube-vip (`Balancer::KubeVip`) has been seen running beside these agents, they are not replacing it.
+        // If Go kube-vip (`Balancer::KubeVip`) has been seen running beside us, we are not replacing it.
         let is_known_as_separate = self.cluster.known_balancers.contains(&Balancer::KubeVip);
         if !self.identity.may_replace_go_kube_vip() || is_known_as_separate {
             return false;
         }
 
-        // In a rolling update both versions have the same settings, so they serve the same classes or Services. The
-        // `vipHost` annotation shows that some kube-vip has announced a Service. That proves nothing under
-        // `separate_lease`, which only these agents use.
-        let separate_lease = self.identity.installation.services_lease();
+        // In a rolling update both versions have the same settings, so they serve the same classes or Services. A
+        // Service is common to both if we select it, and some kube-vip has announced it (`vipHost`). It does not count
+        // if we registered it under a Lease that Go kube-vip does not use.
+        let our_exclusive_lease = self.identity.installation.services_lease();
         let has_common_service = self.cluster.services.values().any(|service| {
             self.identity.selects(service)
                 && service.annotations.get("vipHost").is_some()
-                && self.registered_lease(service).is_none_or(|lease| lease.name != separate_lease)
+                && self
+                    .lease_in_our_registry(service)
+                    .is_none_or(|lease| lease.name != our_exclusive_lease)
         });
         self.serves_one_of_our_classes(go_kube_vip) || has_common_service
     }
@@ -222,26 +228,27 @@ impl<'a> SurveyAnalysis<'a> {
         self.add_lease_holders(&mut found);
         self.add_balancers_with_pods(&mut found);
 
-        // If Go kube-vip, the older implementation, was the last to write our Lease for Services, that Lease counts as
-        // Go kube-vip's even while nobody holds it.
+        // Our Lease for Services belongs to Go kube-vip (`Balancer::KubeVip`) if Go kube-vip wrote it last. That is so
+        // even while the Lease has no holder.
         if let Some(presence) = found.get_mut(&Balancer::KubeVip) {
             presence.has_our_lease |= self.is_our_lease_written_by_go_kube_vip();
         }
         found
     }
 
-    /// Adds to `found` each other load balancer that holds a Lease which may still be renewed.
+    /// Adds to `found` each other load balancer that holds a Lease, unless that Lease has been abandoned.
     fn add_lease_holders(&self, found: &mut OtherBalancers) {
         for (name, lease, state) in self.live_leases() {
             let Some((balancer, classes)) = self.holder_of(name, lease) else { continue };
-            // `KubeVip` stands for both this program and its Go predecessor. Only the latter writes the legacy format.
-            let is_this_program = balancer == Balancer::KubeVip && !lease.snapshot.is_legacy;
+            // `KubeVip` is Go kube-vip or another installation of this program. Only Go kube-vip writes the legacy
+            // format.
+            let is_rust_installation = balancer == Balancer::KubeVip && !lease.snapshot.is_legacy;
 
             let evidence = format!("it holds the Lease {name}");
             let presence = record_evidence(found, balancer, state, evidence);
             presence.classes.extend(classes);
             presence.has_our_lease |= *name == self.identity.lease;
-            if is_this_program {
+            if is_rust_installation {
                 presence.name = "another kube-vip installation".to_owned();
             }
         }
@@ -252,7 +259,8 @@ impl<'a> SurveyAnalysis<'a> {
         let Some(pods) = &self.survey.pods else { return };
 
         for pod in pods {
-            // If we run from a manifest of Go kube-vip, the older implementation, our own Pods look like its Pods.
+            // Agents that replace Go kube-vip run from its manifest, so their Pods look like its Pods
+            // (`Balancer::KubeVip`).
             let may_be_own =
                 pod.balancer == Balancer::KubeVip && self.identity.may_replace_go_kube_vip();
             // A Pod that only allocates addresses is no competitor unless we allocate too.
@@ -268,11 +276,13 @@ impl<'a> SurveyAnalysis<'a> {
     }
 
     fn has_address_we_hold(&self, service: &Service) -> bool {
-        in_status(service).any(|address| self.survey.addresses_we_hold.contains(&address))
+        ips_in_status(service).any(|address| self.survey.addresses_we_hold.contains(&address))
     }
 
-    fn registered_lease(&self, service: &Service) -> Option<&LeaseName> {
-        in_status(service).find_map(|address| self.survey.registered.get(&address))
+    /// Looks up the addresses of the Service's status in our registry, where our agents list the addresses that they
+    /// announce. Returns the Lease under which the first match is listed.
+    fn lease_in_our_registry(&self, service: &Service) -> Option<&LeaseName> {
+        ips_in_status(service).find_map(|address| self.survey.our_registry.get(&address))
     }
 }
 

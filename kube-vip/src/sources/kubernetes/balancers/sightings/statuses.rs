@@ -8,12 +8,12 @@ use kube_vip_kubernetes::services::{Name, Service};
 use super::super::balancer::{Balancer, State};
 use super::SurveyAnalysis;
 use crate::settings::Takeover;
-use crate::sources::kubernetes::addresses::in_status;
+use crate::sources::kubernetes::addresses::ips_in_status;
 
 impl SurveyAnalysis<'_> {
     /// Returns the Services whose status another load balancer has written, grouped by that writer. Includes only those
     /// that this installation would serve if it were alone, but does not serve now.
-    pub(super) fn services_by_foreign_writer(&self) -> BTreeMap<Balancer, Vec<(&Name, &Service)>> {
+    pub(super) fn services_by_status_writer(&self) -> BTreeMap<Balancer, Vec<(&Name, &Service)>> {
         let mut by_writer: BTreeMap<_, Vec<_>> = BTreeMap::new();
         // A Service is ours already if this agent was serving it, or if any of our agents holds one of its addresses.
         for (name, service) in self.cluster.services.iter() {
@@ -35,9 +35,9 @@ impl SurveyAnalysis<'_> {
             self.cluster.nodes.values().flat_map(|node| &node.addresses).collect();
 
         let mut addresses: Vec<_> =
-            services.iter().flat_map(|(_, service)| in_status(service)).collect();
+            services.iter().flat_map(|(_, service)| ips_in_status(service)).collect();
         addresses.retain(|address| {
-            !node_addresses.contains(address) && !self.survey.registered.contains_key(address)
+            !node_addresses.contains(address) && !self.survey.our_registry.contains_key(address)
         });
         addresses
     }
@@ -69,15 +69,15 @@ impl SurveyAnalysis<'_> {
 
         // One Service serves as the example.
         let (name, service) = services.first()?;
-        let has_only_dns_name = in_status(service).next().is_none();
+        let has_only_dns_name = ips_in_status(service).next().is_none();
         // A status is a sign of another load balancer if it has only a DNS name, or an address that belongs to neither
         // a node nor this installation. ServiceLB is an exception, because it always publishes the nodes' addresses.
-        let has_foreign_address =
+        let is_foreign_status =
             !addresses.is_empty() || has_only_dns_name || *balancer == Balancer::Servicelb;
         let state = match best_result {
             Some((State::Suspected, _)) => State::Suspected,
             // None of its addresses could be probed.
-            None if has_foreign_address && self.is_presumed_running(balancer) => State::Running,
+            None if is_foreign_status && self.is_presumed_running(balancer) => State::Running,
             _ => return None,
         };
         Some((state, format!("it has written the status of {name}")))
@@ -88,17 +88,20 @@ impl SurveyAnalysis<'_> {
     fn best_probe_result(&self, addresses: &[IpAddr]) -> Option<(State, IpAddr)> {
         let mut best = None;
         for &address in addresses {
-            if let Some(&state) = self.survey.answers.get(&address) {
+            if let Some(&state) = self.survey.probe_results.get(&address) {
                 best = best.max(Some((state, address)));
             }
         }
         best
     }
 
-    /// Whether `balancer` is another kube-vip that has never been seen running, and whose Services this installation
-    /// may have taken over. Their statuses then needed no change and still name it as their writer, so they are no
+    /// Whether this installation may have taken over the Services of `balancer`: another kube-vip that has never been
+    /// seen running.
+    ///
+    /// A takeover leaves a correct status unchanged. So the status still names `balancer` as its writer, but is no
     /// evidence that it runs.
     fn may_have_taken_over_from(&self, balancer: &Balancer) -> bool {
+        // We cannot have taken anything over before one of our election Leases exists.
         balancer.is_kube_vip()
             && self.installation_created_at().is_some()
             && !self.cluster.known_balancers.contains(balancer)

@@ -24,15 +24,15 @@ pub(super) struct AddressSources<'a> {
     /// The nodes, with their Pod CIDRs.
     pub(super) nodes: &'a Nodes,
     /// The nodes' addresses on additional interfaces.
-    pub(super) published: &'a LinkAddresses,
+    pub(super) node_link_addresses: &'a LinkAddresses,
     /// This node's interfaces.
     pub(super) links: &'a Links,
     /// Virtual IPs of this agent's control plane.
     pub(super) control_plane: &'a [IpAddr],
     /// Control-plane VIPs of other agents, with the Leases that record them.
-    pub(super) others: &'a BTreeMap<IpAddr, LeaseName>,
+    pub(super) other_control_planes: &'a BTreeMap<IpAddr, LeaseName>,
     /// The API server address that this agent uses.
-    pub(super) server: Option<IpAddr>,
+    pub(super) api_server: Option<IpAddr>,
     /// The cluster's Service CIDRs and cluster IPs.
     pub(super) service_networks: &'a ServiceNetworks,
     /// All Services, including those of other load balancers.
@@ -199,7 +199,7 @@ fn address_owners<'a>(sources: &AddressSources<'a>) -> AddressOwners<'a> {
     let mut owners = HashMap::new();
 
     // These are the addresses that nodes have on additional interfaces.
-    for (name, addresses) in sources.published {
+    for (name, addresses) in sources.node_link_addresses {
         add_node(&mut owners, name, addresses);
     }
     apply_service_statuses(&mut owners, sources);
@@ -207,6 +207,7 @@ fn address_owners<'a>(sources: &AddressSources<'a>) -> AddressOwners<'a> {
     for subnet in link_addresses::subnets(sources.links) {
         add_subnet(&mut owners, subnet);
     }
+    // This list has both Service CIDRs and single cluster IPs. The latter are the /32 and /128 entries.
     for (name, Networks(networks)) in sources.service_networks {
         for cluster_ip in networks.iter().filter(|network| is_host_prefix(network)) {
             owners.insert(cluster_ip.addr(), AddressOwner::Service(name));
@@ -216,11 +217,11 @@ fn address_owners<'a>(sources: &AddressSources<'a>) -> AddressOwners<'a> {
         add_node(&mut owners, name, &node.addresses);
     }
 
-    if let Some(server) = sources.server {
+    if let Some(server) = sources.api_server {
         owners.insert(server, AddressOwner::ApiServer);
     }
     // These are the control-plane VIPs that other agents manage.
-    for (vip, lease) in sources.others {
+    for (vip, lease) in sources.other_control_planes {
         owners.insert(*vip, AddressOwner::ControlPlane(Some(lease)));
     }
 

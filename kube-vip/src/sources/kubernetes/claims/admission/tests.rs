@@ -50,11 +50,11 @@ fn refusal(namespace: &str, address: &str, allowed: Option<&[IpNet]>) -> String 
     let namespaces = namespaces.map(|(it, text)| (it.to_owned(), Allowed(text.into()))).into();
     let estate = AddressSources {
         nodes: &nodes,
-        published: &published,
+        node_link_addresses: &published,
         links: &links,
         control_plane: &[ip("10.0.0.100")],
-        others: &[(ip("10.0.0.101"), lease)].into(),
-        server: Some(ip("10.9.9.9")),
+        other_control_planes: &[(ip("10.0.0.101"), lease)].into(),
+        api_server: Some(ip("10.9.9.9")),
         service_networks: &service_networks,
         services: &services,
         class: &Class { name: "kube-vip.io/kube-vip-class".into(), required: false, legacy: true },

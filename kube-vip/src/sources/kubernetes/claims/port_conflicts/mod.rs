@@ -62,14 +62,14 @@ struct LostPort<'a> {
     index: usize,
     port: IngressPort,
     vip: IpAddr,
-    holder: &'a Name,
+    lost_to: &'a Name,
 }
 
 /// Resolves the conflicts between Services that request the same port of the same address, by removing the port from
 /// the losers in `requests`, which must be sorted oldest first.
 ///
-/// Returns the error conditions of the losers, and the time at which the first reservation that has decided a conflict
-/// expires.
+/// Returns the error conditions of the losers, and when to decide again. That is when the first of the port
+/// reservations that were applied here expires.
 pub(super) fn decide(
     requests: &mut [ServiceRequest<'_>],
     reservations: &BTreeMap<Name, Reservation>,
@@ -77,8 +77,8 @@ pub(super) fn decide(
 ) -> (BTreeMap<Name, Vec<ServiceCondition>>, Option<Instant>) {
     let mut lost_ports = Vec::new();
     let mut first_expiry = None;
-    for (vip, indices) in shared_addresses(requests) {
-        for (port, contenders) in contested_ports(&indices, requests) {
+    for (vip, request_indices) in shared_addresses(requests) {
+        for (port, contenders) in contested_ports(&request_indices, requests) {
             let conflict = PortConflict { vip, port, contenders, requests, reservations };
 
             // The port's holder is the Service that serves it now, or else one that has reserved it while it has no
@@ -120,13 +120,13 @@ fn remove_lost_ports(
     lost_ports: Vec<LostPort<'_>>,
 ) -> BTreeMap<Name, Vec<ServiceCondition>> {
     let mut conditions: BTreeMap<Name, Vec<ServiceCondition>> = BTreeMap::new();
-    for LostPort { index, port, vip, holder } in lost_ports {
+    for LostPort { index, port, vip, lost_to } in lost_ports {
         let request = &mut requests[index];
         let service = Arc::make_mut(&mut request.service);
         service.ports.retain(|other| ingress_port(other) != port);
 
         let why = format!(
-            "{} port {} of {vip} is used by {holder}; give one of the two another port or address",
+            "{} port {} of {vip} is used by {lost_to}; give one of the two another port or address",
             &*port.protocol, port.port
         );
         let condition = ServiceCondition::new("PortTaken", why);
@@ -167,6 +167,8 @@ struct PortConflict<'a, 'r> {
 }
 
 impl<'a> PortConflict<'a, '_> {
+    /// Returns the oldest competing Service that `matches`, as an index into `requests`. `contenders` is sorted oldest
+    /// first.
     fn oldest_contender(&self, matches: impl Fn(usize) -> bool) -> Option<usize> {
         self.contenders.iter().copied().find(|index| matches(*index))
     }
@@ -175,7 +177,8 @@ impl<'a> PortConflict<'a, '_> {
         has_port_in_status(&self.requests[index].service, self.vip, &self.port)
     }
 
-    /// The Service that has the port in its status and does not wait for endpoints.
+    /// Returns the index of the oldest Service that serves the port: it has the port in its status, and gets new
+    /// connections.
     fn serving_holder(&self) -> Option<usize> {
         self.oldest_contender(|index| {
             !self.requests[index].awaits_endpoints && self.has_port_in_status(index)
@@ -187,8 +190,8 @@ impl<'a> PortConflict<'a, '_> {
     ///
     /// Returns the Service's index, and when its reservation expires.
     fn reservation_holder(&self, now: Instant) -> Option<(usize, Instant)> {
-        // The contenders are sorted oldest first. The caller has checked that none with endpoints has the port in its
-        // status.
+        // The contenders are sorted oldest first. The caller has found none that serves the port, so any that has the
+        // port in its status lacks endpoints.
         for &index in &self.contenders {
             let reservation = self.reservation(index);
             let was_served =
@@ -197,7 +200,7 @@ impl<'a> PortConflict<'a, '_> {
                 continue;
             }
 
-            // A reservation is recorded only after the first evaluation without endpoints. Until then, it starts now.
+            // A Service that has only just lost its endpoints has no reservation yet. Count its time from now.
             let expiry = reservation.map_or(now + RESERVATION_TIME, Reservation::expires_at);
             if now < expiry {
                 return Some((index, expiry));
@@ -217,20 +220,16 @@ impl<'a> PortConflict<'a, '_> {
     /// Returns the Services that must give up the contested port, each with the Service that it loses to. `holder` is
     /// the index of the Service that serves the port or has reserved it.
     ///
-    /// Several Services with endpoints may keep the port. The oldest of them gets it when the load balancers are built.
+    /// The result may leave several Services with endpoints in the race. A later step, which builds the load balancers,
+    /// gives the port to the oldest of them.
     fn lost_ports(&self, holder: Option<usize>) -> Vec<LostPort<'a>> {
         let winner = self.winner(holder);
 
         let mut lost_ports = Vec::new();
         for &index in &self.contenders {
             if let Some(lost_to) = self.lost_to(index, winner, holder) {
-                let new_owner = self.requests[lost_to].name;
-                lost_ports.push(LostPort {
-                    index,
-                    port: self.port,
-                    vip: self.vip,
-                    holder: new_owner,
-                });
+                let lost_to = self.requests[lost_to].name;
+                lost_ports.push(LostPort { index, port: self.port, vip: self.vip, lost_to });
             }
         }
         lost_ports
@@ -239,13 +238,13 @@ impl<'a> PortConflict<'a, '_> {
     /// Returns the index of the Service to which the one at `index` loses the contested port, if any. `holder` is the
     /// Service that serves the port now or has reserved it, and `winner` the one that will get it.
     fn lost_to(&self, index: usize, winner: usize, holder: Option<usize>) -> Option<usize> {
-        // Conflicts are resolved again when the load balancers are built, but only among Services with endpoints. One
-        // without must lose the port here, because only one Service's status may list it.
+        // A later step resolves the conflicts among Services with endpoints. It skips the Services without any, so
+        // those must lose here. Otherwise several statuses would list the port.
         if self.requests[index].awaits_endpoints && index != winner {
             return Some(winner);
         }
 
-        // Any other Service loses here only if it may not displace the present holder.
+        // A Service with endpoints loses here only if the present holder is protected against it.
         let holder = holder?;
         self.must_yield_to(index, holder).then_some(holder)
     }
@@ -274,7 +273,8 @@ impl<'a> PortConflict<'a, '_> {
     /// indices into `requests`, which is sorted oldest first.
     fn must_yield_to(&self, index: usize, holder: usize) -> bool {
         if self.requests[holder].has_pods {
-            // A later step gives the port to the oldest Service, so only those older than the holder must be removed.
+            // A holder with Pods keeps its port. A later step gives the port to the oldest remaining Service, so
+            // younger ones lose anyway. Only the older ones must be denied here.
             index < holder
         } else {
             // A holder without endpoints keeps the port from other namespaces, but not from its own.
@@ -308,6 +308,7 @@ pub(super) fn update_reservations(
 
     for Change { key: name, old, new } in served.changes(current) {
         let Some(new) = new.filter(|service| lacks_endpoints(service)) else {
+            // The Service has endpoints, or is gone.
             if let Some(obsolete) = reservations.remove(name) {
                 changed_addresses.extend(obsolete.vips);
             }
@@ -324,6 +325,7 @@ pub(super) fn update_reservations(
         if let Some(obsolete) = reservations.remove(name) {
             changed_addresses.extend(obsolete.vips);
         }
+        // A new Service reserves no ports, but its entry still records since when it has been waiting.
         let reservation = Reservation {
             uid: Arc::clone(&new.uid),
             since: now,
