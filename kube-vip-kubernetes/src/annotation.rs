@@ -96,13 +96,14 @@ struct Writer {
 }
 
 impl Writer {
-    /// Maintains the annotation until `ended` completes, and then removes it if it still has this
-    /// agent's text.
+    /// Maintains the annotation until `ended` completes, and then removes it if it still has this agent's text. If the
+    /// Node watch ends first, the annotation is left alone.
     async fn run(mut self, ended: oneshot::Receiver<()>) {
         tokio::select! {
             () = self.maintain() => return,
             _ = ended => {}
         }
+        // `None` means that this host's Node is unknown.
         if self.check_published() == Some(true) {
             let _ = self.write(None).await;
         }
@@ -142,7 +143,8 @@ impl Writer {
         }
     }
 
-    /// Waits until the watch shows the `written` text, or another text is due.
+    /// Waits until the Node watch shows the `written` text in the annotation. Also returns if the desired text changes
+    /// meanwhile, or if this host's Node is unknown (`check_published` returns `None`).
     async fn wait_until_shown(&mut self, written: &str) {
         while self.check_published() == Some(false) && *self.text.borrow() == written {
             if self.nodes.changed().await.is_err() {
@@ -155,8 +157,9 @@ impl Writer {
     /// watched Nodes as seen.
     fn check_published(&mut self) -> Option<bool> {
         let nodes = self.nodes.borrow_and_update();
-        let own = nodes.as_ref()?.get(&self.node)?;
-        Some(own.peers.get(self.key) == Some(&*self.text.borrow()))
+        let own_node = nodes.as_ref()?.get(&self.node)?;
+        let annotations = &own_node.peers;
+        Some(annotations.get(self.key) == Some(&*self.text.borrow()))
     }
 
     /// Sets the annotation on the Node to `text`, or removes it if `text` is `None`.

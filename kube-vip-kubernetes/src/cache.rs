@@ -84,10 +84,13 @@ impl<K: Cached> Cache<K> for BTreeMap<K::Name, K> {
         }
     }
 
+    /// Rebuilds the map to save memory, because inserting in sorted order leaves a B-tree's nodes half empty.
     fn pack(&mut self) {
         *self = std::mem::take(self).into_iter().collect();
     }
 
+    /// Returns whether this newly listed cache differs from `before`, which it replaces. There is no state to carry
+    /// over.
     fn supersede(&mut self, before: Self) -> bool {
         *self != before
     }
@@ -99,7 +102,9 @@ impl<K: Cached<Name: Clone> + Clone + Eq> Cache<K> for CowMap<K::Name, K> {
         self.insert(name, cached);
     }
 
+    /// Inserts the object, or removes it if `cached` is `None`. Returns whether the cache changed.
     fn set(&mut self, name: K::Name, cached: Option<K>) -> bool {
+        // This calls the map's inherent method, so it is no recursion.
         Self::set(self, &name, cached)
     }
 
@@ -120,16 +125,21 @@ impl<K: Cached<Name: Clone> + Clone + Eq> Cache<K> for CowMap<K::Name, K> {
 
 /// For a watch of a single object.
 impl<K: Cached<Name = ()>> Cache<K> for Option<K> {
+    /// Stores the object. This cache holds only one, so its key is `()`.
     fn add(&mut self, (): (), cached: K) {
         *self = Some(cached);
     }
 
+    /// Replaces or removes the cache's only object, whose key is `()`. Returns whether the cache changed.
     fn set(&mut self, (): (), cached: Option<K>) -> bool {
-        std::mem::replace(self, cached) != *self
+        let previous = std::mem::replace(self, cached);
+        previous != *self
     }
 
     fn pack(&mut self) {}
 
+    /// Returns whether this newly listed cache differs from `before`, which it replaces. There is no state to carry
+    /// over.
     fn supersede(&mut self, before: Self) -> bool {
         *self != before
     }

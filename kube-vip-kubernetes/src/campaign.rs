@@ -49,7 +49,8 @@ pub(crate) trait Protocol: Send {
 
     fn standing(&self, now: Duration) -> Standing;
 
-    /// Whether the server backs the term that was offered last.
+    /// Whether the server has confirmed this host's current term as the owner. The default is for protocols in which a
+    /// host never owns the lease without that confirmation.
     fn is_confirmed(&self) -> bool {
         true
     }
@@ -65,7 +66,8 @@ pub(crate) trait Protocol: Send {
 
     fn on_control(&mut self, control: Control) -> Vec<Self::Event>;
 
-    /// Renews this host's lease with a shorter duration, outside the state machine. Returns whether that succeeded.
+    /// Asks the server directly to shorten this host's lease, and returns whether that succeeded. The default is for
+    /// protocols that cannot do so.
     fn shorten(&mut self, _epoch: u64, _seconds: u32) -> impl Future<Output = bool> + Send {
         std::future::ready(false)
     }
@@ -106,6 +108,7 @@ impl<P: Protocol> Campaign<P> {
         self.step(P::WAKE).await;
 
         loop {
+            // All times are by the clock with which the kernel's deadline for the VIP (the fence) is compared.
             let now = self.fence.now();
             if let Some(deadline) = stop_deadline
                 && self.has_finished_stopping(deadline, now)
@@ -113,7 +116,9 @@ impl<P: Protocol> Campaign<P> {
                 return;
             }
 
-            let wake_at = self.protocol.wake().min(stop_deadline.unwrap_or(Duration::MAX));
+            // `P::WAKE` is the event for an expired timer.
+            let next_timer = self.protocol.wake();
+            let wake_at = next_timer.min(stop_deadline.unwrap_or(Duration::MAX));
             let events = tokio::select! {
                 response = wait_for_response(&mut self.pending) => {
                     self.pending = None;
@@ -180,10 +185,11 @@ impl<P: Protocol> Campaign<P> {
         is_kept
     }
 
-    /// Passes an event to the state machine, executes the actions that it returns in order, and
-    /// publishes whether this host is now the owner. The fence is the kernel's deadline for
-    /// answering for the VIP.
+    /// Passes an event to the state machine, and executes the actions that it returns in order. Then publishes whether
+    /// this host is the owner (its `standing`).
     async fn step(&mut self, event: P::Event) {
+        // The fence is the kernel's deadline for answering for the VIP, and supplies the clock. `Offer` extends the
+        // fence, `Withdraw` closes it, and `Ask` sends a request to the server.
         for action in self.protocol.step(self.fence.now(), event) {
             match action {
                 Action::Offer(term) => self.extend_fence(term),
@@ -199,8 +205,8 @@ impl<P: Protocol> Campaign<P> {
     fn extend_fence(&mut self, term: Term) {
         self.term_end = term.until;
 
-        // Both calls set the kernel's deadline (the fence). They have the same effect by default, but `keep` also tells
-        // the implementation that the server has not confirmed the term.
+        // Both calls set the kernel's deadline (the fence). `offer` is for a term that the server has confirmed, and
+        // `keep` for one that it has not.
         let is_confirmed = self.protocol.is_confirmed();
         let result = if is_confirmed { self.fence.offer(term) } else { self.fence.keep(term) };
         if let Err(error) = result {

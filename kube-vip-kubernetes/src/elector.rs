@@ -22,7 +22,8 @@ pub trait Fence: Send + Sync + 'static {
     /// The kernel was not updated, so the earlier deadline still applies.
     fn offer(&self, term: Term) -> io::Result<()>;
 
-    /// Like [`Self::offer`], for a term that the Lease's record does not back.
+    /// Lets this host answer for the VIP until the term ends, although the server has not confirmed that term. A
+    /// confirmed term goes to [`Self::offer`] instead. By default, both have the same effect.
     ///
     /// # Errors
     ///
@@ -38,11 +39,12 @@ pub trait Fence: Send + Sync + 'static {
     /// The kernel was not updated, so the last term runs until it expires.
     fn withdraw(&self) -> io::Result<()>;
 
-    /// Ends the current term and all later ones by `deadline`, whatever was offered.
+    /// Stops this host from answering for the VIP at `deadline`, even if [`Self::offer`] has allowed or later allows a
+    /// longer time. By default this is unsupported.
     ///
     /// # Errors
     ///
-    /// The kernel has not confirmed this, so the earlier deadline may still apply.
+    /// The kernel has not confirmed this, so the previous deadline may still apply.
     fn end_by(&self, _deadline: Duration) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -72,11 +74,11 @@ pub enum Participation {
 /// The inputs that an [`Elector`] sends to its task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Control {
-    is_fit: bool,
-    barred: bool,
+    is_marked_eligible: bool,
+    has_conflicting_settings: bool,
     participation: Participation,
     /// Other hosts are better suited to own the lease.
-    reserve: bool,
+    defers_to_others: bool,
     /// Shutdown was requested.
     pub(crate) is_stopping: bool,
     /// At shutdown, an owner keeps the lease for this long instead of releasing it.
@@ -85,25 +87,25 @@ pub(crate) struct Control {
 
 impl Control {
     const INITIAL: Self = Self {
-        is_fit: true,
-        barred: false,
+        is_marked_eligible: true,
+        has_conflicting_settings: false,
         participation: Participation::Takes,
-        reserve: false,
+        defers_to_others: false,
         is_stopping: false,
         restart_time: None,
     };
 
-    /// Whether this host may hold the lease.
+    /// Whether this host may hold the lease. `Leaves` means that it was told not to compete.
     pub(crate) fn is_eligible(self) -> bool {
-        self.is_fit
-            && !self.barred
+        self.is_marked_eligible
+            && !self.has_conflicting_settings
             && !self.is_stopping
             && self.participation != Participation::Leaves
     }
 
-    /// Whether other hosts get a head start.
+    /// Whether this host waits before it acquires a free lease, so that other hosts can get it first.
     pub(crate) fn waits(self) -> bool {
-        self.participation == Participation::Waits || self.reserve
+        self.participation == Participation::Waits || self.defers_to_others
     }
 }
 
@@ -130,8 +132,8 @@ impl Elector {
     }
 
     /// An ineligible host releases the lease and stops competing.
-    pub fn set_eligible(&self, is_fit: bool) {
-        self.change(|control| control.is_fit = is_fit);
+    pub fn set_eligible(&self, is_marked_eligible: bool) {
+        self.change(|control| control.is_marked_eligible = is_marked_eligible);
     }
 
     /// Sets how this host competes. [`Participation::Leaves`] releases the lease.
@@ -139,14 +141,15 @@ impl Elector {
         self.change(|control| control.participation = participation);
     }
 
-    /// A reserve host gives better-suited hosts a head start.
-    pub fn set_reserve(&self, reserve: bool) {
-        self.change(|control| control.reserve = reserve);
+    /// Sets whether this host is only a fallback. If so, it waits before it acquires a free lease, so that a
+    /// better-suited host can get it first.
+    pub fn set_reserve(&self, defers_to_others: bool) {
+        self.change(|control| control.defers_to_others = defers_to_others);
     }
 
     /// Bars this host because its `svc_leases` conflicts with another's. A barred host releases the lease.
-    pub fn set_barred(&self, barred: bool) {
-        self.change(|control| control.barred = barred);
+    pub fn set_barred(&self, has_conflicting_settings: bool) {
+        self.change(|control| control.has_conflicting_settings = has_conflicting_settings);
     }
 
     /// Modifies the election task's inputs, and wakes the task if that has changed them.
@@ -158,8 +161,8 @@ impl Elector {
         });
     }
 
-    /// Stops the task, but keeps the lease for `time`, so that a restart moves nothing. If the term cannot be
-    /// shortened to that time, the lease is released.
+    /// Stops the task without releasing the lease, so that the VIP stays on this host while the agent restarts. The
+    /// lease is shortened to `time`, in case the agent does not come back. If that fails, the lease is released.
     pub async fn stop_for_restart(self, time: Duration) {
         self.change(|control| control.restart_time = Some(time));
         self.stop().await;

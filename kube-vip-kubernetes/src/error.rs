@@ -35,7 +35,7 @@ impl LastError {
         }
     }
 
-    /// Whether the log has this error already.
+    /// Whether `error` equals the error that was logged last.
     pub(crate) fn is(&self, error: &str) -> bool {
         self.0.as_deref() == Some(error)
     }

@@ -41,17 +41,19 @@ struct State {
 
 impl State {
     /// The latest error of a watch that has never listed its objects.
-    fn first_list_error(&self) -> Option<String> {
+    fn error_before_first_list(&self) -> Option<String> {
         let (_, error) = self.failure.as_ref()?;
-        self.resource.is_none().then(|| error.clone())
+        // The first successful list sets `resource`.
+        let has_never_listed = self.resource.is_none();
+        has_never_listed.then(|| error.clone())
     }
 
     /// Why this watch's objects may be outdated, or `None` if they still count as current. Objects restored from saved
-    /// state are always stale, with `first_list_error` as the reason. Others are stale once the watch has failed for
-    /// [`GRACE`].
-    fn staleness(&self, first_list_error: Option<&str>) -> Option<Stale> {
+    /// state are always stale, with `error_before_first_list` as the reason. Others are stale once the watch has failed
+    /// for [`GRACE`].
+    fn staleness(&self, error_before_first_list: Option<&str>) -> Option<Stale> {
         if let Some((restored_at, _age_when_restored)) = self.restored {
-            let error = first_list_error.unwrap_or("no list yet").to_owned();
+            let error = error_before_first_list.unwrap_or("no list yet").to_owned();
             return Some(Stale { duration: restored_at.elapsed(), error });
         }
 
@@ -66,16 +68,17 @@ impl Freshness {
     /// resource has several watches, the longest interruption is reported.
     pub fn resources(&self) -> BTreeMap<String, Option<Stale>> {
         let watches = self.watches();
-        // Objects restored from saved state have their own entry in `watches`, and are stale until the real watch lists
-        // them. That watch has no resource name before its first list, so the two cannot be matched. The error of any
-        // watch that has not listed yet serves as the reason.
-        let first_list_error = watches.iter().find_map(|watch| lock(watch).first_list_error());
+        // Objects that were restored from disk are stale until their watch lists them. It is not known which watch that
+        // is, because a watch has no resource name before its first list. So report the error of any such watch as the
+        // reason.
+        let error_before_first_list =
+            watches.iter().find_map(|watch| lock(watch).error_before_first_list());
 
         let mut resources = BTreeMap::<_, Option<Stale>>::new();
         for watch in &watches {
             let state = lock(watch);
             let Some(resource) = &state.resource else { continue };
-            let stale = state.staleness(first_list_error.as_deref());
+            let stale = state.staleness(error_before_first_list.as_deref());
 
             // `None` is less than any `Stale`, and those compare by their duration first.
             let longest = resources.entry(resource.clone()).or_default();
@@ -84,10 +87,15 @@ impl Freshness {
         resources
     }
 
-    /// The time since the [saved state](crate::saved) was written; `None` unless a watch still shows it.
+    /// Returns how long ago the [saved state](crate::saved) was written, or `None` if no cache uses restored objects
+    /// any more. If several do, the most recently written counts.
     pub fn saved_age(&self) -> Option<Duration> {
         let restored = self.watches().into_iter().filter_map(|watch| lock(&watch).restored);
-        restored.map(|(at, age)| age.saturating_add(at.elapsed())).min()
+        restored
+            .map(|(restored_at, age_at_restore)| {
+                age_at_restore.saturating_add(restored_at.elapsed())
+            })
+            .min()
     }
 
     fn watches(&self) -> Vec<Arc<Mutex<State>>> {
@@ -155,11 +163,13 @@ impl Tracker {
         Ok(response)
     }
 
-    /// Records a successful request. The first list clears a recorded failure; later, only an
-    /// accepted watch request does.
+    /// Records a successful request. The first list clears a recorded failure; later, only an accepted watch request
+    /// does, since a list alone does not keep the cache current.
     fn succeeded(&self, kind: Kind) {
         let mut state = lock(&self.0);
-        let is_first_list = state.resource.replace(kind.resource).is_none();
+        // A watch begins with a list, so that is its first successful request.
+        let previous_resource = state.resource.replace(kind.resource);
+        let is_first_list = previous_resource.is_none();
         if is_first_list || kind.verb == "watch" {
             state.failure = None;
         }

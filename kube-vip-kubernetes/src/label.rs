@@ -69,6 +69,7 @@ impl Writer {
             self.log_result(result.err());
 
             if failed {
+                // Drop the API client, so that the retry builds a new one.
                 self.server.renew();
                 tokio::select! {
                     () = sleep(RETRY_INTERVAL) => {}

@@ -54,6 +54,8 @@ struct StatusFields {
 }
 
 impl Manager {
+    /// Whether this `managedFields` entry records a write of `status.loadBalancer`. A status is written through a
+    /// subresource, so other entries do not count.
     fn owns_load_balancer_status(&self) -> bool {
         let status = self.fields_v1.as_ref().and_then(|fields| fields.status.as_ref());
         self.subresource.is_some() && status.is_some_and(|status| status.load_balancer.is_some())
@@ -90,8 +92,8 @@ impl<Fields: Default> From<Metadata<Fields>> for ObjectMeta {
             uid: metadata.uid,
             resource_version: metadata.resource_version,
             generation: metadata.generation,
-            creation_timestamp: metadata.creation_timestamp.as_deref().map(time),
-            deletion_timestamp: metadata.deletion_timestamp.as_deref().map(time),
+            creation_timestamp: metadata.creation_timestamp.as_deref().map(parse_timestamp),
+            deletion_timestamp: metadata.deletion_timestamp.as_deref().map(parse_timestamp),
             deletion_grace_period_seconds: metadata.deletion_grace_period_seconds,
             labels: metadata.labels,
             annotations: metadata.annotations,
@@ -104,8 +106,9 @@ impl<Fields: Default> From<Metadata<Fields>> for ObjectMeta {
     }
 }
 
-/// The API server sets both timestamps. An unparsable one sorts last.
-fn time(text: &str) -> Time {
+/// Parses a creation or deletion timestamp. The API server sets those, so they should be valid; an invalid one sorts
+/// last.
+fn parse_timestamp(text: &str) -> Time {
     Time(text.parse().unwrap_or(Timestamp::MAX))
 }
 

@@ -56,13 +56,17 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether the node is [spared](Self::spared) for no other reason than a cordon or a `NoExecute` taint.
+    /// Whether a cordon or a `NoExecute` taint is the only reason why this node owns addresses just as a last resort
+    /// (is [spared](Self::spared)).
     pub fn is_only_cordoned(&self) -> bool {
+        // The flag is stored as an extra key among the annotations in `peers`.
         self.peers.contains_key(ONLY_CORDONED)
     }
 
-    /// Whether its condition `NetworkUnavailable` is true. That too is a key in [`Self::peers`].
+    /// Whether the Node's condition `NetworkUnavailable` is true.
     pub fn lacks_network(&self) -> bool {
+        // The flag is stored as an extra key among the annotations in `peers`, because this public struct cannot get a
+        // new field.
         self.peers.contains_key(WITHOUT_NETWORK)
     }
 }
@@ -87,9 +91,9 @@ pub fn follow(server: Access, which: NodeFilter) -> watch::Receiver<Option<Nodes
         NodeFilter::All => Config::default(),
         NodeFilter::ControlPlane => Config::default().labels(CONTROL_PLANE),
     };
-    // The cache is saved on disk under the first name, and is required to start without the API server. The second name
-    // is the resource that is then reported as stale.
-    let spec = Spec::required("nodes").of("nodes");
+    // A start without the API server needs the saved copy of this cache. While that copy is in use, the API resource is
+    // reported as stale.
+    let spec = Spec::required(/* name on disk */ "nodes").of(/* API resource */ "nodes");
     let (reflector, receiver) =
         cache::Reflector::saved(/* name in logs */ "nodes", &server, spec, Format::json());
 
@@ -142,7 +146,7 @@ impl Cached for Node {
 
     /// Extracts the fields that load balancing needs from a Node.
     fn read(object: &Object) -> Option<Self> {
-        // Intern the Node's name in advance. EndpointSlices that refer to it then use up none of their namespace's
+        // Intern the Node's name here. If an EndpointSlice did so first, the name would count against its namespace's
         // quota of interned strings.
         Symbol::of_node(&object.name_any());
 

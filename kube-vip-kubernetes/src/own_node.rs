@@ -22,9 +22,10 @@ pub struct OwnNode {
 /// Watches one Node, and saves it on disk for restarts. The outer option is `None` until the first list, the inner one
 /// if the Node does not exist.
 pub fn follow(server: Access, name: &str) -> watch::Receiver<Option<Option<OwnNode>>> {
-    // It is saved as JSON under "own-node", and is required to start without the API server. The resource "nodes" is
-    // then reported as stale.
-    let saved_as = (Spec::required("own-node").of("nodes"), Format::json());
+    // A start without the API server needs the saved copy. While that copy is in use, the API resource is reported as
+    // stale.
+    let spec = Spec::required(/* name on disk */ "own-node").of(/* API resource */ "nodes");
+    let saved_as = (spec, Format::json());
     cache::follow_saved::<OwnNode, _>(
         server,
         "this node",

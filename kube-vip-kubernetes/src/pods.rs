@@ -58,7 +58,7 @@ pub struct NodePods {
 }
 
 impl NodePods {
-    /// Sends no request. Without a `namespace`, it reads all of them.
+    /// Creates a reader for the Pods on `node`, in one `namespace` or else in all. Sends no request yet.
     pub fn new(access: Access, namespace: Option<String>, node: String) -> Self {
         Self { server: LazyClient::new(access.clone()), access, namespace, node }
     }
@@ -75,7 +75,8 @@ impl NodePods {
         let mut pods = Pods::new();
         loop {
             let api = self.api().await?;
-            let page = api.list(&params).await.map_err(|error| self.reset_after_error(&error))?;
+            let page =
+                api.list(&params).await.map_err(|error| self.drop_client_and_describe(&error))?;
             for object in &page.items {
                 if let Some(pod) = Pod::read(object) {
                     pods.insert(name_of(object), pod);
@@ -109,7 +110,7 @@ impl NodePods {
                 Ok(Some(cache::follow::<Pod, _>(self.access.clone(), "Pods", api, config)))
             }
             Err(error) if is_forbidden(&error) => Ok(None),
-            Err(error) => Err(self.reset_after_error(&error)),
+            Err(error) => Err(self.drop_client_and_describe(&error)),
         }
     }
 
@@ -142,7 +143,7 @@ impl NodePods {
         let managers = match api.list(&params).await {
             Ok(list) => list.items,
             Err(error) if is_forbidden(&error) => Vec::new(),
-            Err(error) => return Err(self.reset_after_error(&error)),
+            Err(error) => return Err(self.drop_client_and_describe(&error)),
         };
 
         Ok(ClusterNetworks {
@@ -155,20 +156,25 @@ impl NodePods {
         format!("spec.nodeName={}", self.node)
     }
 
+    /// Returns the API for Pods in the configured namespace, or in all namespaces.
     async fn api(&mut self) -> Result<Api<objects::Pod>, String> {
-        let client = self.server.client().await.map_err(|error| self.reset_after_error(&error))?;
-        Ok(api(self.namespace.as_deref())(client))
+        let client =
+            self.server.client().await.map_err(|error| self.drop_client_and_describe(&error))?;
+        let make_api = api(self.namespace.as_deref());
+        Ok(make_api(client))
     }
 
-    /// Drops the client after a failed request, and returns the error's text.
-    fn reset_after_error(&mut self, error: &kube::Error) -> String {
+    /// Drops the API client after a failed request, so that the next request builds a new one. Returns the error
+    /// message.
+    fn drop_client_and_describe(&mut self, error: &kube::Error) -> String {
         self.server.renew();
         let remedy = if is_forbidden(error) {
             "; apply `kube-vip manifest rbac --features egress`"
         } else {
             ""
         };
-        format!("failed to list Pods: {}{remedy}", of_request(error))
+        let cause = of_request(error);
+        format!("failed to list Pods: {cause}{remedy}")
     }
 }
 

@@ -112,7 +112,8 @@ where
     async fn restart(&mut self) -> Result<Events<T>, String> {
         // The backoff counts from the start of the last watch, which may have waited long for a silent server.
         let remaining_backoff = self.backoff.saturating_sub(self.started_at.elapsed());
-        // Even so, wait at least `MIN_BACKOFF`. The exception is the first watch, whose backoff is zero.
+        // Some wait always remains. This is zero before the first watch, whose backoff is zero, and `MIN_BACKOFF`
+        // afterwards.
         let shortest_wait = self.backoff.min(MIN_BACKOFF);
         sleep(remaining_backoff.max(shortest_wait)).await;
 
@@ -142,7 +143,8 @@ pub(crate) struct Restarts {
 }
 
 impl Restarts {
-    /// Logs a restart of the watch of `what`. Only the second in a row is a warning.
+    /// Logs a restart of the watch of `what`. Each series of restarts gets one warning, at its second restart. The
+    /// others are debug messages.
     pub(crate) fn note(&mut self, what: impl Display, error: &str) {
         let is_first_in_a_row =
             self.last.replace(Instant::now()).is_none_or(|last| last.elapsed() > STABLE_AFTER);

@@ -139,6 +139,7 @@ impl InFlight {
 }
 
 impl Drop for InFlight {
+    /// Adds this request to the counter for its kind. Doing so on drop also counts cancelled requests.
     fn drop(&mut self) {
         *self.requests.lock().entry(self.kind.clone()).or_default() += 1;
     }

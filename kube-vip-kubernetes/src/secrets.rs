@@ -57,9 +57,10 @@ pub fn follow(
 ) -> watch::Receiver<Option<Option<Values>>> {
     let namespace = namespace.to_owned();
     let api = move |client| Api::namespaced(client, &namespace);
-    // It is saved as JSON under "secret", and is required to start without the API server. The resource "secrets" is
-    // then reported as stale.
-    let saved_as = (Spec::required("secret").of("secrets"), Format::json());
+    // A start without the API server needs the saved copy. While that copy is in use, the API resource is reported as
+    // stale.
+    let spec = Spec::required(/* name on disk */ "secret").of(/* API resource */ "secrets");
+    let saved_as = (spec, Format::json());
     cache::follow_saved::<Values, _>(server, "a Secret", saved_as, api, cache::select_by_name(name))
 }
 

@@ -54,20 +54,26 @@ impl ServiceLabels {
             namespace,
             services,
             updates,
-            written: BTreeSet::new(),
+            labelled_services: BTreeSet::new(),
         };
         Self { managed, task: tokio::spawn(writer.run()) }
     }
 
-    /// Sets the desired state.
+    /// Sets the Services that this agent manages, and which of them this node serves. Wakes the labelling task if that
+    /// has changed.
     pub fn set(&self, managed: Managed) {
-        self.managed.send_if_modified(|old| old.replace(managed) != *old);
+        self.managed.send_if_modified(|current| {
+            let previous = current.replace(managed);
+            previous != *current
+        });
     }
 
     /// Removes this node's labels, waiting at most `limit`.
     pub async fn stop(self, limit: Duration) {
+        // With no Services left, the task removes all labels.
         self.set(Managed::new());
         let Self { managed, mut task } = self;
+        // Closing the channel tells the task to finish.
         drop(managed);
         if timeout(limit, &mut task).await.is_err() {
             task.abort();
@@ -82,7 +88,7 @@ struct Writer {
     services: watch::Receiver<Option<Services>>,
     updates: watch::Receiver<Option<Managed>>,
     /// Services whose labels this agent has set, or tried to.
-    written: BTreeSet<Name>,
+    labelled_services: BTreeSet<Name>,
 }
 
 impl Writer {
@@ -141,7 +147,7 @@ impl Writer {
             }
         }
 
-        self.written = served_services(managed).map(|(name, _)| name.clone()).collect();
+        self.labelled_services = served_services(managed).map(|(name, _)| name.clone()).collect();
         Ok(())
     }
 
@@ -168,11 +174,11 @@ impl Writer {
         }
     }
 
-    /// Adds the Services that this node serves to `self.written`, which lists those that it has tried to label itself
-    /// with. Warns once about each whose name is too long for a label.
+    /// Remembers the Services that this node serves, each of which gets a label on the Node. Warns once about each
+    /// Service whose name is too long for a label.
     fn remember_services(&mut self, managed: &Managed) {
         for (name, _) in served_services(managed) {
-            let is_new = self.written.insert(name.clone());
+            let is_new = self.labelled_services.insert(name.clone());
             if is_new && label_key(name).is_none() {
                 warn!(
                     "no node label for Service {name}: NAME.NAMESPACE exceeds {MAX_NAME} characters"
@@ -218,11 +224,12 @@ impl Writer {
             self.namespace.as_deref().is_none_or(|namespace| *namespace == *name.namespace);
         let is_deleted =
             is_watched && existing_services.is_some_and(|services| !services.contains_key(name));
-        is_deleted || managed.contains_key(name) || self.written.contains(name)
+        is_deleted || managed.contains_key(name) || self.labelled_services.contains(name)
     }
 }
 
-/// The Services that this node serves.
+/// Returns the Services that this node serves, each with how it is served. In `managed`, the other Services have the
+/// value `None`.
 fn served_services(managed: &Managed) -> impl Iterator<Item = (&Name, Provided)> {
     managed.iter().filter_map(|(name, provided)| Some((name, (*provided)?)))
 }
@@ -242,8 +249,11 @@ fn superseded_labels(labels: &BTreeMap<String, String>, managed: &Managed) -> Ch
     removals
 }
 
+/// Returns the key of the Node label for a Service, or `None` if its name is too long for a label.
 fn label_key(Name { namespace, name }: &Name) -> Option<String> {
-    (name.len() + 1 + namespace.len() <= MAX_NAME).then(|| format!("{PREFIX}{name}.{namespace}"))
+    // The limit applies only to the part after the prefix.
+    let length = name.len() + ".".len() + namespace.len();
+    (length <= MAX_NAME).then(|| format!("{PREFIX}{name}.{namespace}"))
 }
 
 fn service_of_label(key: &str) -> Option<Name> {

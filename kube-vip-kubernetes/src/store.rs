@@ -48,20 +48,20 @@ impl Store {
         let namespace = self.name.namespace.clone();
         let api = move |client| Api::namespaced(client, &namespace);
 
-        // The annotations are also saved on disk under this name. They are optional for a start without the API server.
-        // While the saved ones are in use, the resource "leases" is reported as stale.
+        // The annotations are also saved on disk, but the agent can start without that copy. While the copy is in use,
+        // the API resource is reported as stale.
         let saved_name = self.name.name.trim_start_matches("kube-vip-");
-        let spec = Spec::optional(saved_name).of("leases");
+        let spec = Spec::optional(saved_name).of(/* API resource */ "leases");
         cache::follow_saved::<Entries, _>(
             self.access.clone(),
-            "shared records",
+            /* name in logs */ "shared records",
             (spec, Format::json()),
             api,
             cache::select_by_name(&self.name.name),
         )
     }
 
-    /// Tells whether the watch is interrupted.
+    /// Returns the handle that reports which watches are interrupted, and so may have outdated data.
     pub fn freshness(&self) -> &Freshness {
         self.access.freshness()
     }
@@ -80,7 +80,7 @@ impl Store {
             Err(_) => format!("timeout after {TIMEOUT:?}"),
         };
 
-        // Drop the API client, so that the next request reconnects with reloaded credentials.
+        // This renews the API client, not the Lease: the next request reconnects with reloaded credentials.
         self.server.renew();
         Err(format!("failed to update Lease {}: {error}", self.name))
     }

@@ -53,9 +53,10 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Whether this entry of the address registry was written by the present holder of `lease`, and
-    /// that still renews it. False for an entry that a removed installation has left behind.
+    /// Whether this entry of the address registry is still in force: its writer holds `lease`, and keeps renewing it.
+    /// False for an entry that a removed installation has left behind.
     pub fn is_current(&self, lease: &Snapshot) -> bool {
+        // A Lease in the legacy format was last written by an agent that does not use the registry.
         lease.uid == self.uid
             && u64::from(lease.record.transitions) == self.epoch
             && !lease.is_legacy
@@ -104,11 +105,11 @@ pub fn scope(namespace: Option<&str>) -> String {
 
 /// Listed Services, as an agent's watch would show them.
 pub fn services(objects: &[Value]) -> Services {
-    objects.iter().filter_map(cached::<Arc<Service>>).collect()
+    objects.iter().filter_map(parse_cache_entry::<Arc<Service>>).collect()
 }
 
 pub fn nodes(objects: &[Value]) -> Nodes {
-    objects.iter().filter_map(cached::<Node>).collect()
+    objects.iter().filter_map(parse_cache_entry::<Node>).collect()
 }
 
 /// The cause of a failed request, in one line.
@@ -116,7 +117,9 @@ pub fn describe(cause: &Error) -> String {
     error::of_request(cause)
 }
 
-fn cached<K: Cached>(json: &Value) -> Option<(K::Name, K)> {
+/// Parses an API object from JSON into the key and value that a cache would store. Returns `None` if it is invalid or
+/// irrelevant.
+fn parse_cache_entry<K: Cached>(json: &Value) -> Option<(K::Name, K)> {
     let object = K::Object::deserialize(json).ok()?;
     Some((K::name(&object), K::read(&object)?))
 }

@@ -24,7 +24,7 @@ const MAX_MANAGERS: usize = 4;
 pub(crate) struct ConflictReporter {
     events: Events,
     /// Describes the reverted field in messages.
-    what: &'static str,
+    reverted_field: &'static str,
     own_manager: String,
     reported: BTreeSet<Name>,
 }
@@ -56,10 +56,16 @@ struct Manager {
 }
 
 impl ConflictReporter {
-    /// `node` is the reporting instance of the events.
-    pub(crate) fn start(server: Access, node: &str, what: &'static str) -> Self {
+    /// Starts a reporter that warns, by Kubernetes events from `node`, when another controller keeps reverting our
+    /// writes. `reverted_field` describes the affected field in those messages.
+    pub(crate) fn start(server: Access, node: &str, reverted_field: &'static str) -> Self {
         let own_manager = server.installation().field_manager();
-        Self { events: Events::start(server, node), what, own_manager, reported: BTreeSet::new() }
+        Self {
+            events: Events::start(server, node),
+            reverted_field,
+            own_manager,
+            reported: BTreeSet::new(),
+        }
     }
 
     /// Logs a warning and writes an event for each `contested` Service that has not been reported yet, up to
@@ -92,18 +98,18 @@ impl ConflictReporter {
         }
     }
 
-    /// The message about a write conflict, with the other field `managers` as suspects.
+    /// The message about a write conflict, with the other field `managers` as suspects. The culprit cannot be singled
+    /// out, because removing a field leaves no trace in `managedFields`.
     fn describe(&self, managers: &[String]) -> String {
-        // Removing a field leaves no trace in `managedFields`, so any manager may be responsible.
         let others = if managers.is_empty() {
             "no other field manager is recorded".to_owned()
         } else {
             format!("other field managers: {}", managers.join(", "))
         };
 
-        let what = self.what;
+        let reverted_field = self.reverted_field;
         format!(
-            "another controller keeps reverting {what}, so updates are rate-limited \
+            "another controller keeps reverting {reverted_field}, so updates are rate-limited \
              ({others}); configure that controller to ignore it"
         )
     }

@@ -109,13 +109,14 @@ impl Access {
         };
     }
 
-    /// Loads the current client configuration with [`connect`], and logs the API server's URL when it changes. After
+    /// Returns the current client configuration, and logs the API server's URL when it changes. After
     /// [`Self::like_kubectl`], it returns that fixed configuration instead. Sends no API request.
     pub async fn look(&self) -> Result<Config, ConnectError> {
         if let Some(config) = &self.fixed_config {
             return Ok(config.lock().unwrap_or_else(PoisonError::into_inner).clone());
         }
 
+        // Despite its name, `connect` only loads the configuration.
         let mut config = connect(&self.options).await?;
         self.set_field_manager(&mut config);
 
@@ -146,10 +147,11 @@ impl Access {
         self.client_on(config, Arc::default())
     }
 
-    /// Like [`Self::client`], on the connection of other such clients.
+    /// Builds a client like [`Self::client`], but lets it share one HTTP/2 connection with other clients from this
+    /// method.
     pub(crate) fn shared_client(&self, config: Config) -> kube::Result<Client> {
-        let slot = self.shared.join(&config);
-        self.client_on(config, slot)
+        let shared_connection = self.shared.join(&config);
+        self.client_on(config, shared_connection)
     }
 
     /// Builds a client that uses the HTTP/2 connection in `slot`. Its middleware counts requests,
@@ -161,7 +163,8 @@ impl Access {
         Ok(client.with_layer(&fallback).with_layer(&ResponseLimitLayer).build())
     }
 
-    /// A placeholder client that fails every request with `error`.
+    /// Returns a placeholder client for use when no configuration could be loaded. It talks to no server, and fails
+    /// every request with `error`.
     pub fn nobody(&self, error: &ConnectError) -> Client {
         unconfigured_client(error)
     }
@@ -236,7 +239,8 @@ impl LazyClient {
         Ok(self.client.insert(client).clone())
     }
 
-    /// Drops the client, after an error or when idle. The next use reloads the configuration.
+    /// Drops the cached client, so that the next use builds a new one from a reloaded configuration. Call this after an
+    /// error, or when idle.
     pub(crate) fn renew(&mut self) {
         self.client = None;
     }

@@ -26,7 +26,7 @@ const PKI: &str = "/etc/kubernetes/pki";
 const SERVER_NAME: &str = "kubernetes";
 
 /// The User-Agent. The part before the slash becomes the field [`MANAGER`](super::MANAGER) of writes.
-const AGENT: &str = concat!("kube-vip/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT_VALUE: &str = concat!("kube-vip/", env!("CARGO_PKG_VERSION"));
 
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -47,7 +47,9 @@ pub enum ConnectError {
 /// Loads the client configuration without contacting the API server. A service account's token and CA are reloaded
 /// when they change.
 pub async fn connect(options: &ClientOptions) -> Result<Config, ConnectError> {
-    load(options, options.context(&discover_credentials(options))?).await
+    let credential_sources = discover_credentials(options);
+    let kube_context = options.context(&credential_sources)?;
+    load(options, kube_context).await
 }
 
 /// Like [`connect`], with kubeadm's `super-admin.conf`. `None` unless `admin.conf` is in use and both exist.
@@ -56,12 +58,15 @@ pub(super) async fn connect_as_super_admin(options: &ClientOptions) -> Option<Co
     load(options, context).await.ok()
 }
 
-/// Like [`connect`], for the server at `address`. Resolves no name, so a dead name server cannot delay it.
+/// Loads a client configuration for the API server at `address`, without contacting it. Resolves no name, so a dead
+/// name server cannot delay it.
 pub(super) async fn connect_to(options: &ClientOptions, address: SocketAddr) -> Option<Config> {
     let mut context = options.context(&discover_credentials(options)).ok()?;
     context.server = Server::At(address.to_string());
 
     let mut config = load(options, context).await.ok()?;
+    // The server's certificate may not list this address, but always has `SERVER_NAME`. Connect directly, without any
+    // proxy from the environment.
     config.tls_server_name = Some(SERVER_NAME.to_owned());
     config.proxy_url = None;
     Some(config)
@@ -80,7 +85,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
             .await
             .map_err(|source| ConnectError::File { path, source: Box::new(source) })?,
     };
-    config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
+    config.headers.push((USER_AGENT, HeaderValue::from_static(USER_AGENT_VALUE)));
 
     let mut server = context.server;
     // `AsTheySay` means that no address is configured, so the kubeconfig or the Pod's environment supplies it.

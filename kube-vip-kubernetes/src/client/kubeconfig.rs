@@ -109,6 +109,7 @@ impl ClientOptions {
             return Ok(KubeContext::from_file(path, server));
         }
         if exists(admin) {
+            // `own_server` is `None` if an address is configured.
             return Ok(KubeContext::from_file(admin, self.own_server().unwrap_or(server)));
         }
         if let Some(path) = user_kubeconfig
@@ -126,9 +127,12 @@ impl ClientOptions {
         Err(NoCredentials(tried))
     }
 
-    /// The local API server, on a control-plane node without `kubernetes_addr`.
+    /// Returns how to reach this node's own API server. Returns `None` unless this is a control-plane node and
+    /// `kubernetes_addr` is unset.
     pub(super) fn own_server(&self) -> Option<Server> {
         let port = self.port;
+        // The setting `cp_detect` asks for 127.0.0.1. Otherwise use the host alias `kubernetes`, which the manifests
+        // map to this node.
         let server = if self.detect { Server::Loopback { port } } else { Server::Alias { port } };
         (self.control_plane && self.address.is_none()).then_some(server)
     }

@@ -85,7 +85,7 @@ struct Sender(Arc<SharedQueue>);
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        self.0.queue().end();
+        self.0.queue().close();
         self.0.notify.notify_one();
     }
 }
@@ -131,9 +131,9 @@ impl Events {
     /// but the latest is always kept.
     pub fn tell(&self, event: Event) -> bool {
         let Sender(shared) = &self.sender;
-        let is_taken = shared.queue().push(event, Instant::now());
+        let was_queued = shared.queue().push(event, Instant::now());
         shared.notify.notify_one();
-        is_taken
+        was_queued
     }
 
     /// Flushes the queue, waiting at most `time_limit`.
@@ -207,8 +207,9 @@ impl Writer {
     async fn write_with_retries(&mut self, event: &Event) {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         while let Err(error) = self.write(event).await {
+            // Drop the API client, so that the next attempt builds a new one.
             self.server.renew();
-            self.record_denial(event, &error);
+            self.record_if_denied(event, &error);
             if is_permanent(&error) || Instant::now() >= deadline {
                 break;
             }
@@ -256,7 +257,7 @@ impl Writer {
 
     /// If `error` is an RBAC denial, records its time for the event's namespace. Logs it unless a denial is recorded
     /// already.
-    fn record_denial(&mut self, event: &Event, error: &kube::Error) {
+    fn record_if_denied(&mut self, event: &Event, error: &kube::Error) {
         let kube::Error::Api(status) = error else { return };
         if status.code == 403 {
             if self.denied.is_empty() {

@@ -51,8 +51,8 @@ impl Queue {
         }
     }
 
-    /// Closes the queue, and releases rate-limited events.
-    pub(super) fn end(&mut self) {
+    /// Marks the queue as closed. The reader then gets the remaining events without any rate limit.
+    pub(super) fn close(&mut self) {
         self.is_closed = true;
     }
 
@@ -169,7 +169,7 @@ mod tests {
         assert_eq!(drain(&mut queue, at), ["a599"]);
         assert!(queue.push(event("a", "web", 600), at));
         assert!(matches!(queue.next(at), Next::WaitUntil(Some(_))));
-        queue.end();
+        queue.close();
         assert_eq!(drain(&mut queue, at), ["a600"], "nothing is held back at the end");
         assert_eq!(queue.next(at), Next::End);
     }

@@ -66,17 +66,19 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Whether this allocator gives the Service addresses. If there are `served_uids`, it must be among them.
+    /// Whether this allocator is responsible for the Service. If the cluster may have other load balancers,
+    /// `served_uids` lists the Services that belong to this installation.
     fn is_ours(&self, service: &Service, served_uids: Option<&HashSet<Arc<str>>>) -> bool {
         let is_in_scope = served_uids.is_none_or(|uids| uids.contains(&service.uid));
-        is_in_scope && !service.ignored && (self.serves)(service.class.as_deref())
+        let accepts_class = &self.serves;
+        is_in_scope && !service.ignored && accepts_class(service.class.as_deref())
     }
 }
 
 /// A handle to the task that campaigns for the allocator Lease, and allocates while it holds it.
 #[derive(Debug)]
 pub struct Allocator {
-    end: watch::Sender<()>,
+    shutdown_sender: watch::Sender<()>,
     task: JoinHandle<()>,
     obstacles: Obstacles,
 }
@@ -132,10 +134,12 @@ impl Allocator {
         Self::with_policy(client, settings, pools)
     }
 
-    /// Like [`Self::start`], with a watch that others use too.
+    /// Spawns the allocator's task like [`Self::start`], but reads the address pools from an existing watch.
     #[doc(hidden)]
     pub fn with_policy(client: Client, settings: Settings, pools: PolicyWatch) -> Self {
-        Self::within(client, settings, pools, None)
+        // Without a scope, no Service is left to another load balancer.
+        let scope = None;
+        Self::within(client, settings, pools, scope)
     }
 
     /// Spawns the task that competes for the allocator Lease and allocates from `pools`. In a
@@ -156,7 +160,7 @@ impl Allocator {
         let task = tokio::spawn(candidate.run(shutdown_receiver));
 
         // `obstacles` lets callers ask why a Service gets no address.
-        Self { end: shutdown_sender, task, obstacles: Obstacles { pools, problems } }
+        Self { shutdown_sender, task, obstacles: Obstacles { pools, problems } }
     }
 
     /// Why a Service that waits for an address gets none.
@@ -164,6 +168,7 @@ impl Allocator {
         self.obstacles.of(service)
     }
 
+    /// Returns a handle through which callers can ask why a Service gets no address.
     #[doc(hidden)]
     pub fn obstacles(&self) -> Obstacles {
         self.obstacles.clone()
@@ -171,8 +176,9 @@ impl Allocator {
 
     /// Finishes the writes in flight and releases the Lease, waiting at most `time_limit`.
     pub async fn stop(self, time_limit: Duration) {
-        let Self { end, mut task, .. } = self;
-        drop(end);
+        let Self { shutdown_sender, mut task, .. } = self;
+        // Closing the channel tells the task to finish.
+        drop(shutdown_sender);
         if timeout(time_limit, &mut task).await.is_err() {
             task.abort();
         }
@@ -231,6 +237,7 @@ impl Candidate {
         let elector = lease::stand(client.clone(), settings.election.clone(), elector_fence);
         let events = Events::start(server.clone(), &settings.node);
 
+        // A host's `Standing` is its current role in the election.
         let mut roles = elector.standing();
         loop {
             let role = roles.borrow_and_update().clone();
@@ -268,7 +275,7 @@ struct Leader<'a> {
     problems: &'a watch::Sender<Problems>,
     nodes: watch::Receiver<Option<Nodes>>,
     /// Attempted writes that the watch has not shown yet.
-    unconfirmed: BTreeMap<Name, UnconfirmedWrite>,
+    unconfirmed_writes: BTreeMap<Name, UnconfirmedWrite>,
     limiter: RateLimiter<Name>,
     conflicts: ConflictReporter,
     reporter: ProblemReporter<'a>,
@@ -283,10 +290,11 @@ struct UnconfirmedWrite {
 }
 
 impl UnconfirmedWrite {
-    /// The Service as it will be after the write.
+    /// Returns the Service as it will be after this write. A write changes either the status or the other address
+    /// fields, never both.
     fn applied_to(&self, service: Service) -> Service {
         match &self.address_fields.status {
-            Some((addresses, _)) => Service { ingress_ips: addresses.clone(), ..service },
+            Some((addresses, _pool)) => Service { ingress_ips: addresses.clone(), ..service },
             None => Service { address_fields: self.address_fields.clone(), ..service },
         }
     }
@@ -334,8 +342,9 @@ impl<'a> Leader<'a> {
             scope: scope.clone(),
             problems,
             nodes: settings.nodes.clone(),
-            unconfirmed: BTreeMap::new(),
+            unconfirmed_writes: BTreeMap::new(),
             limiter: RateLimiter::new(RATE),
+            // This reports that "another controller keeps reverting its pool address" on a Service.
             conflicts: ConflictReporter::start(server.clone(), &settings.node, "its pool address"),
             errors: LastErrors::new(),
         }
@@ -370,7 +379,7 @@ impl<'a> Leader<'a> {
             }
 
             let needs_retry =
-                has_updates || !self.unconfirmed.is_empty() || has_unreported_problems;
+                has_updates || !self.unconfirmed_writes.is_empty() || has_unreported_problems;
             tokio::select! {
                 _ = standings.changed() => return,
                 _ = ended.changed() => return,
@@ -387,8 +396,10 @@ impl<'a> Leader<'a> {
     }
 
     /// Runs an allocation pass on the cached Services, pools and Nodes, and returns the Service updates to write.
-    /// Allocation failures are published and reported as events. Does nothing until all three are known, and the pools
-    /// come from the API server instead of saved state.
+    /// Allocation failures are published and reported as events.
+    ///
+    /// Does nothing while any of the three is unknown, or while the pools come from saved state instead of the API
+    /// server.
     fn plan(&mut self) -> Plan {
         let services = self.services.borrow_and_update();
         let policy = self.pools.policy.borrow_and_update();
@@ -400,8 +411,8 @@ impl<'a> Leader<'a> {
         };
 
         // The watch lags behind this host's own writes. Assume that those have succeeded.
-        forget_settled_writes(&mut self.unconfirmed, services);
-        let written = written_services(&self.unconfirmed, services);
+        forget_settled_writes(&mut self.unconfirmed_writes, services);
+        let written = written_services(&self.unconfirmed_writes, services);
         let expected_services =
             services.iter().map(|(name, service)| (name, written.get(name).unwrap_or(service)));
 
@@ -415,16 +426,18 @@ impl<'a> Leader<'a> {
         let Allocation { mut updates, problems } =
             allocate(expected_services, policy, is_ours, reserved);
 
-        // `allocate` may also return updates for Services that are not ours, such as to their finalizers. Leave those
-        // to Go kube-vip's cloud provider, which may be running too unless this allocator holds its Lease.
+        // `allocate` may also return updates for Services that are not ours, such as to their finalizers. Keep those
+        // only if we hold the Lease of Go kube-vip's cloud provider. Otherwise that provider may be running, and they
+        // are its job.
         if settings.election.lease.name != CLOUD_PROVIDER_LEASE {
             retain_own_updates(&mut updates, services, is_ours);
         }
 
         // `errors` are failed writes. Forget those of Services that need no write any more.
-        self.errors
-            .retain(|name| updates.contains_key(name) || self.unconfirmed.contains_key(name));
-        let updates = due_updates(&self.unconfirmed, updates, services);
+        self.errors.retain(|name| {
+            updates.contains_key(name) || self.unconfirmed_writes.contains_key(name)
+        });
+        let updates = due_updates(&self.unconfirmed_writes, updates, services);
 
         self.problems.send_replace(problems.clone());
         let all_reported = self.reporter.report(with_uids(problems, services));
@@ -434,21 +447,21 @@ impl<'a> Leader<'a> {
     /// Removes the updates of the Services that are over their rate limit, and returns their names.
     fn remove_rate_limited(&self, due: &mut Vec<Update>) -> Vec<Name> {
         let now = Instant::now();
-        let contested =
+        let rate_limited =
             due.extract_if(.., |update| self.limiter.next_token_at(&update.name, now) > now);
-        contested.map(|update| update.name).collect()
+        rate_limited.map(|update| update.name).collect()
     }
 
     /// Reports Services whose address another controller keeps reverting.
-    async fn report_conflicts(&mut self, contested: &[Name]) {
-        if contested.is_empty() {
+    async fn report_conflicts(&mut self, rate_limited: &[Name]) {
+        if rate_limited.is_empty() {
             return;
         }
 
-        let contested =
-            contested.iter().filter_map(|name| Some((name.clone(), self.uid(name)?))).collect();
+        let rate_limited =
+            rate_limited.iter().filter_map(|name| Some((name.clone(), self.uid(name)?))).collect();
         if let Ok(client) = self.server.client().await {
-            self.conflicts.report(&client, &contested).await;
+            self.conflicts.report(&client, &rate_limited).await;
         }
     }
 
@@ -494,7 +507,7 @@ impl<'a> Leader<'a> {
                 address_fields: address_fields.clone(),
                 attempted_at,
             };
-            self.unconfirmed.insert(name.clone(), write);
+            self.unconfirmed_writes.insert(name.clone(), write);
         }
     }
 
@@ -504,6 +517,7 @@ impl<'a> Leader<'a> {
         let name = &update.name;
         let result = match result {
             Ok(()) => {
+                // Use up one token of the Service's rate limit.
                 self.limiter.take(name, attempted_at);
                 let addresses = describe_addresses(&update.address_fields);
                 info!(service = %name, %addresses, "updated Service addresses");
@@ -512,6 +526,7 @@ impl<'a> Leader<'a> {
             // A Service that was deleted or changed meanwhile is no failure: the watch triggers another pass.
             Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
             Err(error) => {
+                // Drop the API client.
                 self.server.renew();
                 Err(error)
             }
@@ -541,10 +556,10 @@ fn describe_addresses(fields: &AddressFields) -> String {
 
 /// Forgets the writes to Services that the watch shows in another version, or no longer at all.
 fn forget_settled_writes(
-    unconfirmed: &mut BTreeMap<Name, UnconfirmedWrite>,
+    unconfirmed_writes: &mut BTreeMap<Name, UnconfirmedWrite>,
     services: &BTreeMap<Name, Service>,
 ) {
-    unconfirmed.retain(|name, write| {
+    unconfirmed_writes.retain(|name, write| {
         services.get(name).is_some_and(|service| service.version == write.base_version)
     });
 }
@@ -580,11 +595,11 @@ fn with_uids(
 
 /// The Services with unconfirmed writes, as they will be after them.
 fn written_services<'a>(
-    unconfirmed: &'a BTreeMap<Name, UnconfirmedWrite>,
+    unconfirmed_writes: &'a BTreeMap<Name, UnconfirmedWrite>,
     services: &BTreeMap<Name, Service>,
 ) -> BTreeMap<&'a Name, Service> {
     let mut written = BTreeMap::new();
-    for (name, write) in unconfirmed {
+    for (name, write) in unconfirmed_writes {
         if let Some(service) = services.get(name) {
             written.insert(name, write.applied_to(service.clone()));
         }
@@ -594,12 +609,13 @@ fn written_services<'a>(
 
 /// The `wanted` updates, followed by retries of the writes that have been unconfirmed for too long.
 fn due_updates(
-    unconfirmed: &BTreeMap<Name, UnconfirmedWrite>,
+    unconfirmed_writes: &BTreeMap<Name, UnconfirmedWrite>,
     wanted: BTreeMap<Name, AddressFields>,
     services: &BTreeMap<Name, Service>,
 ) -> Vec<Update> {
-    let overdue =
-        unconfirmed.iter().filter(|(_, write)| write.attempted_at.elapsed() >= RETRY_INTERVAL);
+    let overdue = unconfirmed_writes
+        .iter()
+        .filter(|(_, write)| write.attempted_at.elapsed() >= RETRY_INTERVAL);
     let retries = overdue.map(|(name, write)| (name.clone(), write.address_fields.clone()));
 
     let mut due = Vec::new();
@@ -611,14 +627,14 @@ fn due_updates(
     due
 }
 
-/// The UIDs of the Services that this installation serves, as opposed to another load balancer. A
-/// new Service is left out until the agent's own watch has classified it.
+/// Returns the UIDs of the Services that belong to this installation, and not to another load balancer. The agent's own
+/// Service watch decides that, so a new Service is left out until that watch has seen it.
 fn served_uids(scope: &mut Scope, services: &BTreeMap<Name, Service>) -> HashSet<Arc<str>> {
-    let classified_services = scope.services.borrow_and_update().clone();
-    let mut uids = scope::admitted(&classified_services.unwrap_or_default());
+    let agent_services = scope.services.borrow_and_update().clone();
+    let mut uids = scope::admitted(&agent_services.unwrap_or_default());
 
-    // The agent does not classify Services outside its namespace. They get addresses only if this
-    // allocator has replaced Go kube-vip's cloud provider, by using its Lease.
+    // The agent may watch only one namespace. Services in the other namespaces get addresses only if we use the Lease
+    // of Go kube-vip's cloud provider, and so have replaced that provider.
     if let Some(namespace) = &scope.namespace
         && scope.lease.borrow().as_deref() == Some(CLOUD_PROVIDER_LEASE)
     {

@@ -73,6 +73,8 @@ impl Pools {
         self.texts.get("search-order").is_some_and(|text| text.trim() == "desc")
     }
 
+    /// Returns a namespace's value in the ConfigMap: that of the key `KIND-NAMESPACE`, or else that of the global key
+    /// for `kind`.
     fn text(&self, kind: &str, namespace: &str) -> Option<&str> {
         let found = keys(kind, namespace).into_iter().find_map(|key| self.texts.get(&key));
         found.map(|text| text.trim())

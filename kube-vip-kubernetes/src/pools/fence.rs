@@ -36,11 +36,13 @@ impl Fence for AllocatorFence {
         (self.clock)()
     }
 
+    /// Records that this host may allocate addresses until `term` ends.
     fn offer(&self, term: Term) -> io::Result<()> {
         *self.lock() = Some(term);
         Ok(())
     }
 
+    /// Forgets the current term, so that this host may no longer allocate addresses.
     fn withdraw(&self) -> io::Result<()> {
         *self.lock() = None;
         Ok(())

@@ -97,6 +97,7 @@ impl Cached for Allowed {
 /// Watches the networks that cluster IPs come from: the `ServiceCIDR` objects (Kubernetes 1.33 and
 /// later), or if those cannot be listed, the cluster IPs of all Services.
 pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<ServiceNetworks>> {
+    // A `Part` is a watch channel whose value is also saved on disk.
     let sender = Part::required(server.saved(), "service-networks");
     let receiver = sender.subscribe();
 
@@ -141,11 +142,13 @@ fn cluster_ip_networks(services: &BTreeMap<Name, ClusterIps>) -> ServiceNetworks
 /// Watches the Namespaces that have the [`ALLOWED`] annotation. While RBAC denies listing them, it retries with
 /// backoff, and publishes an empty value unless one was restored from saved state.
 pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> {
+    // A `Part` is a watch channel whose value is also saved on disk.
     let sender = Part::required(server.saved(), "namespaces");
     let receiver = sender.subscribe();
     tokio::spawn(async move {
         let mut backoff = MIN_BACKOFF;
         loop {
+            // With `GiveUp`, the probe returns false at a denial, and leaves the retry to this loop.
             let probe = wait_until_listable::<Allowed>(&server, Api::all, OnRefusal::GiveUp);
             let is_listable = tokio::select! {
                 () = sender.closed() => return,

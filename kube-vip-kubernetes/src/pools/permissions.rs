@@ -12,8 +12,8 @@ use crate::error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until RBAC has forbidden listing Nodes for `duration`, as it does with a
-/// namespaced Role. Never returns if a list succeeds.
+/// Waits until it is clear that RBAC forbids listing Nodes, as it does with a namespaced Role. For that, every attempt
+/// must have been denied for `duration`. Never returns if a list succeeds.
 pub async fn without_nodes(server: &Access, duration: Duration) {
     let mut server = LazyClient::new(server.clone());
     let mut forbidden_since = None;

@@ -53,7 +53,7 @@ pub(super) enum Problem {
         "no address pool assigns to this Service by itself; add one, or name one in the annotation \
          kube-vip.io/pool"
     )]
-    NoneAssigns,
+    NoPoolAssigns,
     /// The request breaks a pool's rules.
     #[error("{0}")]
     Refused(String),
@@ -84,7 +84,7 @@ impl Problem {
     /// The event reason.
     fn reason(&self) -> &'static str {
         match self {
-            Self::Missing(_) | Self::Unknown(_) | Self::NoneAssigns => "AddressPoolMissing",
+            Self::Missing(_) | Self::Unknown(_) | Self::NoPoolAssigns => "AddressPoolMissing",
             Self::Unreadable { .. } => "AddressPoolUnreadable",
             Self::Exhausted { .. } | Self::NoRange { .. } | Self::Reserved { .. } => {
                 "AddressPoolExhausted"

@@ -20,7 +20,8 @@ pub struct Scope {
     pub lease: watch::Receiver<Option<String>>,
 }
 
-/// The UIDs of the Services that the agent has not left to others.
+/// Returns the UIDs of the Services without the `ignore` annotation. Users can set it, and the agent adds it to its own
+/// copy of each Service that it leaves to another load balancer.
 pub(super) fn admitted(services: &Services) -> HashSet<Arc<str>> {
     let admitted = services.values().filter(|service| !service.annotations.is_on("ignore"));
     admitted.map(|service| Arc::clone(&service.uid)).collect()

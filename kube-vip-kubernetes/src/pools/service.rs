@@ -129,7 +129,7 @@ impl AddressFields {
         }
     }
 
-    /// The addresses that the Service asks for by other means than [`ADDRESSES`].
+    /// Returns the addresses that the user requests in `spec.loadBalancerIP`, or else in MetalLB's annotation.
     pub(super) fn request(&self) -> Option<&String> {
         self.load_balancer_ip.as_ref().or(self.metallb_request.as_ref())
     }
@@ -148,22 +148,25 @@ impl AddressFields {
         let is_from_allocator = match &self.from_pool {
             Some(text) => text == addresses,
             None => {
-                self.is_labelled() && self.load_balancer_ip.as_deref() == first_address(addresses)
+                self.has_kube_vip_label()
+                    && self.load_balancer_ip.as_deref() == first_address(addresses)
             }
         };
         is_from_allocator.then_some(addresses)
     }
 
-    /// Handles a user's change of the requested address since the allocation, by returning a copy in which the new
-    /// request replaces the allocated address. Also removes a `loadBalancerIP` that merely repeats MetalLB's
-    /// annotation. Returns `None` if nothing changes.
+    /// Returns a corrected copy of the fields, or `None` if they need no correction. There are two cases. If the user
+    /// has changed the requested address since the allocation, the request replaces the allocated address. And a
+    /// `loadBalancerIP` that merely repeats MetalLB's annotation is removed.
     ///
-    /// In the copy, `from_pool` repeats `addresses`, which marks them as written by the allocator.
+    /// `addresses` and `from_pool` are both annotations with a list of addresses. If they are equal, the allocator
+    /// wrote them.
     pub(super) fn with_changed_request(&self) -> Option<Self> {
         let allocated = self.allocated_addresses()?;
         let requested = self.request()?.as_str();
 
-        // Earlier releases of kube-vip wrote `loadBalancerIP` beside MetalLB's annotation, which MetalLB refuses.
+        // MetalLB refuses a Service that has both its annotation and `loadBalancerIP`. Earlier releases of kube-vip
+        // wrote the latter.
         if self.repeats_metallb_request() {
             return Some(Self {
                 load_balancer_ip: None,
@@ -190,8 +193,9 @@ impl AddressFields {
         self.metallb_request.as_deref().and_then(first_address) == Some(load_balancer_ip)
     }
 
-    /// Whether this allocator or the cloud provider has handled the Service before.
-    pub(super) fn is_labelled(&self) -> bool {
+    /// Whether the Service has the label `implementation: kube-vip`. This allocator and Go kube-vip's cloud provider
+    /// set it on the Services that they manage.
+    pub(super) fn has_kube_vip_label(&self) -> bool {
         self.label.as_deref() == Some(OURS)
     }
 
@@ -227,11 +231,12 @@ impl AddressFields {
         }
     }
 
-    /// Returns a copy without Go's finalizer; `None` if there is nothing to remove.
+    /// Returns a copy without the finalizer of Go kube-vip's cloud provider. Returns `None` if there is no such
+    /// finalizer, or if the Service lacks the label that marks it as managed by kube-vip.
     pub(super) fn without_finalizer(&self) -> Option<Self> {
         let mut released = self.clone();
         released.finalizers.retain(|finalizer| finalizer != FINALIZER);
-        (self.is_labelled() && released != *self).then_some(released)
+        (self.has_kube_vip_label() && released != *self).then_some(released)
     }
 
     /// A merge patch that writes these fields to the Service and removes an obsolete label. It applies only if the
@@ -290,7 +295,7 @@ impl Cached for Service {
         let Object { metadata, spec, status } = object;
         let address_fields = AddressFields::read(object);
         let is_load_balancer = spec.kind == "LoadBalancer";
-        if !is_load_balancer && !address_fields.is_labelled() {
+        if !is_load_balancer && !address_fields.has_kube_vip_label() {
             return None;
         }
 

@@ -60,8 +60,8 @@ impl Policy {
         usages
     }
 
-    /// The named pools, followed by the ConfigMap's pools per namespace. Those assign no addresses while MetalLB's
-    /// objects are read.
+    /// Returns the named pools, followed by the ConfigMap's pools per namespace. The pools per namespace assign no
+    /// addresses if kube-vip is configured to use MetalLB's objects.
     fn all_pool_ranges(&self) -> impl Iterator<Item = PoolRanges<'_>> {
         let named = self.pools().map(|(name, pool)| PoolRanges {
             name,

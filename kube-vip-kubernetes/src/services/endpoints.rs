@@ -44,8 +44,8 @@ pub enum Omission {
 }
 
 impl Slice {
-    /// Converts an EndpointSlice into its cached form. An invalid one becomes an empty slice, with
-    /// the reason in `lacks`.
+    /// Converts an EndpointSlice into its cached form. An invalid one becomes an empty slice. Its `lacks` is then
+    /// `Omission::Sense`, which means "invalid" and carries the error message.
     pub(super) fn read(object: &EndpointSlice) -> Self {
         let name = object.name_any().into();
         match ports_and_backends(object) {
@@ -54,7 +54,7 @@ impl Slice {
         }
     }
 
-    /// Whether the slice has a port and a backend.
+    /// Whether the slice has a port, and a backend that is ready or still serves while it terminates.
     pub fn serves(&self) -> bool {
         !self.ports.is_empty() && !self.backends.is_empty() && !self.is_unready()
     }
@@ -70,6 +70,8 @@ impl Slice {
         self.name.contains(CONVERTED_INFIX)
     }
 
+    /// Whether the slice has endpoints, but none that serves. Unready backends are stored only in that case, so testing
+    /// one is enough.
     fn is_unready(&self) -> bool {
         self.backends.first().is_some_and(Backend::is_unready)
     }
@@ -90,15 +92,15 @@ impl Slice {
         self.ports.get(place)
     }
 
-    /// Returns the slice's serving backends for a Service port, with that port's target port. The list is empty if no
-    /// endpoint serves. Returns `None` if the slice does not have the port.
+    /// Returns the slice's serving backends for one port of the Service. Each backend has the matching target port. The
+    /// list is empty if no endpoint serves. Returns `None` if the slice does not have the port.
     pub fn of(&self, port: &Port) -> Option<Arc<[Backend]>> {
         let target_port = self.find(port)?.port;
         if self.is_unready() {
             return Some(Arc::default());
         }
 
-        // The backends are stored with the slice's first target port, so that one needs no copy.
+        // The stored backends have the slice's first target port. If that is the right one, the list needs no copy.
         if self.backends.first().is_none_or(|backend| backend.port == target_port) {
             return Some(Arc::clone(&self.backends));
         }
@@ -110,13 +112,13 @@ impl Slice {
         self.ports.len() + self.backends.len()
     }
 
-    /// A placeholder that keeps only the name.
-    pub(super) fn placeholder(&self, lacks: Omission) -> Self {
-        Self { name: self.name.clone(), lacks: Some(lacks), ..Self::default() }
+    /// Returns an empty slice of the same name, which records the `reason` why the content was dropped.
+    pub(super) fn placeholder(&self, reason: Omission) -> Self {
+        Self { name: self.name.clone(), lacks: Some(reason), ..Self::default() }
     }
 
-    /// Drops the slice's ports that match none of `service_ports` by name and protocol. Returns whether it has kept all
-    /// ports.
+    /// Drops the slice's ports that match none of `service_ports` by name and protocol. Returns true if there was
+    /// nothing to drop.
     pub(super) fn retain_ports(&mut self, service_ports: &[Port]) -> bool {
         let used_keys: HashSet<_> = service_ports.iter().map(key).collect();
         if self.ports.iter().all(|port| used_keys.contains(&key(port))) {
@@ -126,10 +128,10 @@ impl Slice {
         self.ports.retain(|port| used_keys.contains(&key(port)));
         self.ports.shrink_to_fit();
 
-        // Each stored backend has the number of the slice's first port. That port may have been dropped, so renumber
-        // them.
+        // The backends are stored with the slice's first target port, which may just have been dropped. Give them the
+        // new first one.
         self.backends = match self.ports.first() {
-            // Port 0 marks backends that do not serve, and must stay.
+            // Unready backends have port 0 as their marker, so leave them unchanged.
             Some(_) if self.is_unready() => Arc::clone(&self.backends),
             Some(first) => with_port(first.port, &self.backends),
             // Keep one backend, so that `lacks_service_ports` can tell that the slice has endpoints.
@@ -148,7 +150,9 @@ fn with_port(port: u16, backends: &[Backend]) -> Arc<[Backend]> {
     backends.iter().map(|backend| Backend { port, ..*backend }).collect()
 }
 
-/// Parses the slice's ports, and its backends, which carry the first port. An invalid port or address is an error.
+/// Parses the slice's ports and backends. An invalid port or address is an error.
+///
+/// The backends are stored only once, with the first port. [`Slice::of`] makes a copy for any other port.
 fn ports_and_backends(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String> {
     let ports = read_ports(object)?;
     let first_port = ports.first().map_or(0, |port| port.port);
@@ -210,8 +214,8 @@ fn read_backend(
     let is_draining = !is_ready && serving == Some(true) && terminating == Some(true);
     let port = if is_ready || is_draining { port } else { 0 };
 
-    // `heard` interns the name, unless it is new and the namespace has used up its quota of interned strings. The
-    // endpoint then counts as being on no Node.
+    // Intern the Node's name. That fails if the name is new and the namespace has used up its quota of interned
+    // strings. The endpoint then counts as being on no Node.
     let node = endpoint.node_name.as_deref().and_then(|name| Symbol::heard(name, namespace));
     Ok(Some(Backend { address, port, weight: u16::from(is_ready), node }))
 }

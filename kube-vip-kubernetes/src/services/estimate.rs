@@ -23,9 +23,12 @@ pub async fn estimate_ports(server: &Access, namespace: Option<&str>) -> Option<
     extrapolate(ports, sample.items.len(), sample.metadata.remaining_item_count.unwrap_or(0))
 }
 
+/// Estimates the number of ports of all Services, from a sample of `sampled` Services with `ports` ports. `remaining`
+/// is the number of other Services. Returns `None` for an empty sample or an invalid count.
 fn extrapolate(ports: usize, sampled: usize, remaining: i64) -> Option<usize> {
     let remaining = usize::try_from(remaining).ok()?;
-    ports.checked_mul(remaining)?.checked_div(sampled)?.checked_add(ports)
+    let remaining_ports = ports.checked_mul(remaining)?.checked_div(sampled)?;
+    remaining_ports.checked_add(ports)
 }
 
 #[cfg(test)]

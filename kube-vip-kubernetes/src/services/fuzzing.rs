@@ -7,7 +7,7 @@ use kube::ResourceExt as _;
 use serde::de::DeserializeOwned;
 use serde_json::from_slice;
 
-use super::slices::{self, Labelled};
+use super::slices::{self, SliceWithService};
 use super::{Name, Service, Services, Slices, name_of};
 use crate::cache::{Cache, Cached};
 use crate::nodes::{Node, Nodes};
@@ -30,18 +30,18 @@ struct Kind {
 impl Cluster {
     /// Applies a Node, Service or EndpointSlice in JSON to its cache, as a watch would, and returns whether the cache
     /// has changed. Objects that the API server would reject are ignored.
-    pub fn hear(&mut self, object: &[u8]) -> bool {
-        match from_slice(object).map(|Kind { kind }| kind).as_deref() {
-            Ok("Node") => set::<Node, _>(&mut self.nodes, read(object)),
+    pub fn hear(&mut self, json: &[u8]) -> bool {
+        match from_slice(json).map(|Kind { kind }| kind).as_deref() {
+            Ok("Node") => set::<Node, _>(&mut self.nodes, read(json)),
             Ok("Service") => {
                 // `Service::read` returns `None` for other types than LoadBalancer, which need no validation here.
-                let service = read(object).filter(|object| {
+                let service = read(json).filter(|object| {
                     Service::read(object).is_none_or(|service| is_valid(&service))
                 });
                 set::<Arc<Service>, _>(&mut self.services, service)
             }
             Ok("EndpointSlice") => {
-                let mut slice: Option<EndpointSlice> = read(object);
+                let mut slice: Option<EndpointSlice> = read(json);
                 // Attach the slice's Service, as the real watch does. The cache keeps only the ports that the Service
                 // uses.
                 if let Some(slice) = &mut slice
@@ -50,7 +50,7 @@ impl Cluster {
                     let name = Name { name: name.into(), ..name_of(slice) };
                     slice.service = self.services.get(&name).cloned();
                 }
-                set::<Labelled, _>(&mut self.slices, slice)
+                set::<SliceWithService, _>(&mut self.slices, slice)
             }
             _ => false,
         }

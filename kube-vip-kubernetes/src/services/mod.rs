@@ -50,27 +50,28 @@ fn collect_exact<T>(all: impl Iterator<Item = T>) -> Vec<T> {
 
 /// Watches the Services of one or all namespaces. The value is `None` before the first list.
 pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option<Services>> {
-    follow_with(server, namespace, /* reads_spec */ true)
+    follow_with(server, namespace, /* reads_load_balancer_ip */ true)
 }
 
-/// Watches the LoadBalancer Services of one or all namespaces, like [`follow`]. If `reads_spec` is
+/// Watches the LoadBalancer Services of one or all namespaces, like [`follow`]. If `reads_load_balancer_ip` is
 /// false, `spec.loadBalancerIP` is left out, because it is then only a request to the allocator.
 #[doc(hidden)]
 pub fn follow_with(
     server: Access,
     namespace: Option<&str>,
-    reads_spec: bool,
+    reads_load_balancer_ip: bool,
 ) -> watch::Receiver<Option<Services>> {
-    // The cache is saved on disk under the first name, and is required to start without the API server. The second name
-    // is the resource that is then reported as stale.
-    let saved_as = Spec::required("services").of("services");
+    // A start without the API server needs the saved copy of this cache. While that copy is in use, the API resource is
+    // reported as stale.
+    let saved_as =
+        Spec::required(/* name on disk */ "services").of(/* API resource */ "services");
     let (reflector, receiver) =
         cache::Reflector::saved("Services", &server, saved_as, format::SERVICES);
 
     let events = cache::events(server, api(namespace), Config::default());
     let events = events.map_ok(move |event: Event<objects::Service>| {
         event.modify(|service| {
-            if !reads_spec {
+            if !reads_load_balancer_ip {
                 service.spec.load_balancer_ip = None;
             }
         })

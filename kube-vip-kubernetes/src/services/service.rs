@@ -17,7 +17,7 @@ use crate::objects::{self, LoadBalancerIngress, Service as Object};
 const PREFIX: &str = "kube-vip.io/";
 
 /// Annotations that Rust or Go kube-vip write, and that are therefore not reported as unknown.
-const WRITTEN: [&str; 4] =
+const WRITTEN_BY_KUBE_VIP: [&str; 4] =
     ["active-endpoint", "active-endpoint-ipv6", "egress-nftables-table", "from-pool"];
 
 /// The maximum number of unknown annotations reported per Service.
@@ -35,14 +35,15 @@ fn read_ingress(entry: &LoadBalancerIngress) -> Option<Ingress> {
 
     let ports = entry.ports.iter().filter_map(read_port);
     let ports = ports.map(|port| IngressPort { port: port.port, protocol: port.protocol });
+    // `place` holds the IP address or host name.
     Some(Ingress { place: host.into(), ports: collect_exact(ports) })
 }
 
 /// Converts a port; `None` if its number is missing or out of range. The protocol defaults to TCP.
 pub(super) fn read_port(port: &objects::Port) -> Option<Port> {
     let number = u16::try_from(port.port?).ok().filter(|number| *number > 0)?;
-    // The API server does not validate the protocol in a status, and interned strings are never freed. So `heard`
-    // interns it only within a quota, here the one shared by all namespaces. Beyond that, the protocol is empty.
+    // `Symbol::heard` interns the protocol, and interned strings are never freed. A status may have any text as its
+    // protocol, so a quota applies. Once that is used up, a new protocol becomes empty.
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     Some(Port {
         name: port.name.as_deref().unwrap_or_default().into(),
@@ -73,7 +74,7 @@ impl Cached for Service {
         // Two facts are stored as extra annotations: which other controller has written the status, and which
         // feature of Cilium's Service proxy the Service uses.
         let manager = status_manager(object).map(|name| (Annotations::STATUS_MANAGER, name));
-        let feature = proxy_feature(object).map(|key| (Annotations::PROXY_FEATURE, key));
+        let feature = cilium_feature(object).map(|key| (Annotations::PROXY_FEATURE, key));
 
         Some(Self {
             selector: spec.selector.clone().into_iter().collect(),
@@ -85,7 +86,7 @@ impl Cached for Service {
             class: spec.load_balancer_class.clone(),
             address: spec.load_balancer_ip.clone().filter(|text| !text.is_empty()),
             ingress: collect_exact(status.load_balancer.ingress.iter().filter_map(read_ingress)),
-            // `heard` interns the text within a quota, here the one shared by all namespaces.
+            // `Symbol::heard` interns the text. Interned strings are never freed, so it fails beyond a quota.
             policy: policy
                 .and_then(|policy| Symbol::heard(policy, /* namespace */ ""))
                 .unwrap_or_default(),
@@ -106,11 +107,13 @@ fn annotations(object: &Object) -> impl Iterator<Item = (&str, &str)> {
 /// The names, without [`PREFIX`], of the annotations that have that prefix but mean nothing to kube-vip.
 fn unknown_annotations(object: &Object) -> impl Iterator<Item = &str> {
     let names = annotations(object).map(|(name, _)| name);
-    names.filter(|name| !Annotations::NAMES.contains(name) && !WRITTEN.contains(name))
+    // `NAMES` are the annotations that kube-vip reads.
+    names.filter(|name| !Annotations::NAMES.contains(name) && !WRITTEN_BY_KUBE_VIP.contains(name))
 }
 
-/// The first annotation by which Cilium changes which clients or backends a Service has.
-fn proxy_feature(object: &Object) -> Option<&'static str> {
+/// Returns the key of the first annotation that turns on a feature of Cilium's service proxy. kube-vip lacks these
+/// features, so it must leave such a Service to Cilium.
+fn cilium_feature(object: &Object) -> Option<&'static str> {
     const FEATURES: [(&str, &str); 3] = [
         ("service.cilium.io/src-ranges-policy", "deny"),
         ("service.cilium.io/global", "true"),

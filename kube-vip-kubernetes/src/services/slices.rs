@@ -39,15 +39,21 @@ pub struct Slices {
     changes: u64,
 }
 
+/// Marks a slice whose content was dropped because it has no Service of type LoadBalancer.
+const NO_SERVICE: Omission = Omission::Unasked(None);
+
+/// Marks a slice whose content was dropped because it exceeds a cache limit.
+const OVER_QUOTA: Omission = Omission::Room;
+
 /// A slice with its Service's name, and the Service itself if it is of type LoadBalancer.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Labelled {
+pub(crate) struct SliceWithService {
     service_name: Arc<str>,
     service: Option<Arc<Service>>,
     slice: Slice,
 }
 
-impl Cached for Labelled {
+impl Cached for SliceWithService {
     type Object = EndpointSlice;
     type Name = Name;
 
@@ -189,25 +195,22 @@ impl Slices {
 
     /// Reduces a slice to what should be cached: only the ports that its Service uses. Without a LoadBalancer Service,
     /// or beyond the cache limits, only a placeholder with its name remains. The slice's field `lacks` records why
-    /// something was dropped: no Service uses it (`Unasked`), or it does not fit (`Room`).
+    /// something was dropped.
     fn trim(&self, service_name: &Name, service: Option<&Service>, mut slice: Slice) -> Slice {
-        let Some(service) = service else { return slice.placeholder(Omission::Unasked(None)) };
+        let Some(service) = service else { return slice.placeholder(NO_SERVICE) };
 
         // Before trimming, `lacks` is set only on a slice that is invalid.
         let is_valid = slice.lacks.is_none();
         if is_valid {
             let has_kept_all_ports = slice.retain_ports(&service.ports);
             if !has_kept_all_ports {
-                // The hash tells later whether the Service's ports have changed.
+                // `Unasked` marks that unused ports were dropped. The hash tells later whether the Service's ports have
+                // changed.
                 slice.lacks = Some(Omission::Unasked(Some(hash_ports(&service.ports))));
             }
         }
 
-        if self.has_room_for(service_name, &slice) {
-            slice
-        } else {
-            slice.placeholder(Omission::Room)
-        }
+        if self.has_room_for(service_name, &slice) { slice } else { slice.placeholder(OVER_QUOTA) }
     }
 
     /// Whether `slice` fits within the limits on endpoints and ports per namespace, and on slices per Service. Its own
@@ -216,10 +219,11 @@ impl Slices {
         let mut other_entries = self.entry_count(&service_name.namespace);
         let mut other_slices = 0;
         for existing in self.of(service_name) {
+            // Only the name is cached of a slice that did not fit earlier, so it does not count.
+            let is_over_quota = existing.lacks == Some(OVER_QUOTA);
             if existing.name == slice.name {
                 other_entries -= existing.size();
-            } else if existing.lacks != Some(Omission::Room) {
-                // This skips the slices that did not fit earlier (`Room`), of which only the name is cached.
+            } else if !is_over_quota {
                 other_slices += 1;
             }
         }
@@ -230,19 +234,21 @@ impl Slices {
 
     /// Frees unused slices, and returns the Services whose slices must be listed again. `retry_over_limit` includes
     /// slices that exceeded a cache limit and may fit now.
-    pub(super) fn services_to_relist(
+    pub(super) fn free_unused_and_find_incomplete(
         &mut self,
         services: &Services,
         retry_over_limit: bool,
     ) -> Vec<Name> {
         let all: Vec<Name> = self.by_service.keys().cloned().collect();
-        self.services_to_relist_among(&all, services, retry_over_limit)
+        self.free_unused_and_find_incomplete_among(&all, services, retry_over_limit)
     }
 
-    /// Returns those of the Services in `names` whose cached slices are incomplete and must be
-    /// listed again, and frees the slices of those that are no longer in `services`. `retry_over_limit`
-    /// includes slices that exceeded a cache limit and may fit now.
-    pub(super) fn services_to_relist_among(
+    /// Checks the cached slices of each Service in `names`. If the Service is no longer in `services`, its slices are
+    /// replaced with empty placeholders to free memory.
+    ///
+    /// Returns the Services whose slices are incomplete and must be listed again. `retry_over_limit` includes slices
+    /// that exceeded a cache limit and may fit now.
+    pub(super) fn free_unused_and_find_incomplete_among(
         &mut self,
         names: &[Name],
         services: &Services,
@@ -274,7 +280,8 @@ impl Slices {
     fn needs_relist(&self, name: &Name, service: &Service, retry_over_limit: bool) -> bool {
         let cached_slices = self.of(name);
         cached_slices.iter().any(|slice| match &slice.lacks {
-            // The slice was reduced to the Service ports with this hash, or has none if the Service was unknown.
+            // Unused ports were dropped. The hash is that of the Service's ports at that time, or `None` if the Service
+            // was unknown.
             Some(Omission::Unasked(ports_hash)) => *ports_hash != Some(hash_ports(&service.ports)),
             // The slice did not fit.
             Some(Omission::Room) => {
@@ -291,7 +298,7 @@ impl Slices {
         let Some(mut slices) = self.by_service.remove(&service) else { return };
         for slice in &mut slices {
             self.release_quota(&service.namespace, slice);
-            *slice = Arc::new(slice.placeholder(Omission::Unasked(None)));
+            *slice = Arc::new(slice.placeholder(NO_SERVICE));
         }
         self.by_service.insert(service, slices);
     }
@@ -312,17 +319,23 @@ fn hash_ports(ports: &[Port]) -> u64 {
     hasher.finish()
 }
 
-impl Cache<Labelled> for Slices {
-    fn add(&mut self, Name { namespace, .. }: Name, cached: Labelled) {
+impl Cache<SliceWithService> for Slices {
+    /// Adds a slice from a list response, after trimming it to what its Service uses.
+    fn add(&mut self, Name { namespace, .. }: Name, cached: SliceWithService) {
         let service = Name { namespace, name: cached.service_name };
         let slice = self.trim(&service, cached.service.as_deref(), cached.slice);
+        // This calls the inherent method of `Slices`, so it is no recursion.
         self.add(service, slice);
     }
 
     /// Inserts, replaces or removes a slice, after trimming it to what its Service uses. Returns
     /// whether the cache changed.
-    fn set(&mut self, Name { namespace, name }: Name, incoming: Option<Labelled>) -> bool {
-        let Some(incoming) = incoming else { return self.remove(&namespace, &name) };
+    fn set(
+        &mut self,
+        Name { namespace, name: slice_name }: Name,
+        incoming: Option<SliceWithService>,
+    ) -> bool {
+        let Some(incoming) = incoming else { return self.remove(&namespace, &slice_name) };
         let service_name = Name { namespace, name: incoming.service_name };
         let slice = self.trim(&service_name, incoming.service.as_deref(), incoming.slice);
 
@@ -332,25 +345,26 @@ impl Cache<Labelled> for Slices {
             Some(_) => {}
             // The slice may have moved from another Service.
             None => {
-                self.remove(&service_name.namespace, &name);
+                self.remove(&service_name.namespace, &slice_name);
             }
         }
         self.add(service_name, slice);
         true
     }
 
+    /// Rebuilds the map to save memory, because inserting in sorted order leaves a B-tree's nodes half empty.
     fn pack(&mut self) {
         self.by_service = std::mem::take(&mut self.by_service).into_iter().collect();
     }
 
-    /// Prepares this freshly listed cache to replace `before` by continuing its change counter, and
-    /// returns whether they differ.
-    fn supersede(&mut self, before: Self) -> bool {
-        let changed = self.by_service != before.by_service;
+    /// Prepares this freshly listed cache to replace the `old` one, and returns whether their slices differ. The change
+    /// counter (`changes`) continues from the old cache's.
+    fn supersede(&mut self, old: Self) -> bool {
+        let slices_differ = self.by_service != old.by_service;
         // The change log does not span a relist.
         self.change_log.clear();
-        self.changes = before.changes + u64::from(changed);
-        changed
+        self.changes = old.changes + u64::from(slices_differ);
+        slices_differ
     }
 }
 
@@ -363,13 +377,20 @@ mod tests {
         Name { namespace: "shop".into(), name: service.into() }
     }
 
-    fn labelled(service: &str, slice: &str, ports: usize) -> (Name, Option<Labelled>) {
+    fn labelled(service: &str, slice: &str, ports: usize) -> (Name, Option<SliceWithService>) {
         let port = |number: usize| port(&number.to_string());
         let ports: Vec<Port> = (0..ports).map(port).collect();
         let asks = Service { ports: ports.clone(), ..Service::default() };
         let slice = Slice { name: slice.into(), ports, ..Slice::default() };
         let name = of(&slice.name);
-        (name, Some(Labelled { service_name: service.into(), service: Some(asks.into()), slice }))
+        (
+            name,
+            Some(SliceWithService {
+                service_name: service.into(),
+                service: Some(asks.into()),
+                slice,
+            }),
+        )
     }
 
     fn port(name: &str) -> Port {
@@ -439,21 +460,27 @@ mod tests {
             for service in ["a", "b"] {
                 let (name, cached) = labelled(service, service, 3);
                 let service = services.get(&of(service)).cloned();
-                slices.set(name, cached.map(|cached| Labelled { service, ..cached }));
+                slices.set(name, cached.map(|cached| SliceWithService { service, ..cached }));
             }
         };
         let cached = |slices: &Slices| ["a", "b"].map(|it| slices.of(&of(it))[0].ports.len());
         let one = asking(&[("a", &["0"])]);
         set(&mut slices, &one);
-        assert_eq!((cached(&slices), slices.services_to_relist(&one, false)), ([1, 0], Vec::new()));
+        assert_eq!(
+            (cached(&slices), slices.free_unused_and_find_incomplete(&one, false)),
+            ([1, 0], Vec::new())
+        );
         // Service `a` gains a port, and Service `b` is created.
         let two = asking(&[("a", &["0", "2"]), ("b", &["1"])]);
-        assert_eq!(slices.services_to_relist(&two, false), ["a", "b"].map(of));
+        assert_eq!(slices.free_unused_and_find_incomplete(&two, false), ["a", "b"].map(of));
         set(&mut slices, &two);
-        assert_eq!((cached(&slices), slices.services_to_relist(&two, false)), ([2, 1], Vec::new()));
+        assert_eq!(
+            (cached(&slices), slices.free_unused_and_find_incomplete(&two, false)),
+            ([2, 1], Vec::new())
+        );
         let three = asking(&[("a", &["0", "2"])]);
         assert_eq!(
-            (slices.services_to_relist(&three, false), cached(&slices)),
+            (slices.free_unused_and_find_incomplete(&three, false), cached(&slices)),
             (Vec::new(), [2, 0])
         );
         assert_eq!(slices.entry_counts.values().sum::<usize>(), 2);
@@ -476,9 +503,8 @@ mod tests {
             let (_, mut cached) = labelled(service, name, 1);
             cached.as_mut().unwrap().slice.backends = backends[..size].into();
             slices.set(of(name), cached);
-            let lacks =
-                slices.of(&of(service)).iter().filter(|it| it.lacks == Some(Omission::Room));
-            (lacks.count(), slices.services_to_relist(&services, true).len())
+            let lacks = slices.of(&of(service)).iter().filter(|it| it.lacks == Some(OVER_QUOTA));
+            (lacks.count(), slices.free_unused_and_find_incomplete(&services, true).len())
         };
         let half = MAX_NAMESPACE_ENTRIES / 2;
         assert_eq!(set("a", "1", half - 1), (0, 0));

@@ -38,7 +38,8 @@ const RATE: Rate = Rate { burst: 10, refill: Duration::from_secs(10) };
 
 const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// More than [`MAX_CONCURRENT_WRITES`] pending writes indicate a failover. They wait this long, so that Lease writes go first.
+/// More than [`MAX_CONCURRENT_WRITES`] pending writes indicate a failover. They wait this long, so that Lease writes go
+/// first.
 const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 
 /// A handle to the task that reconciles Service statuses.
@@ -71,7 +72,7 @@ impl<W: Wanted> Statuses<W> {
             server: LazyClient::new(server),
             services,
             allocator_owns_status,
-            compared: Compared::default(),
+            last_comparison: Compared::default(),
             last_attempts: BTreeMap::new(),
             limiter: RateLimiter::new(RATE),
             conflicts,
@@ -100,7 +101,7 @@ struct Writer<W> {
     server: LazyClient,
     services: watch::Receiver<Option<Services>>,
     allocator_owns_status: bool,
-    compared: Compared<W>,
+    last_comparison: Compared<W>,
     /// The last attempted write and its time, for each Service that does not match yet.
     last_attempts: BTreeMap<Name, (W, Instant)>,
     limiter: RateLimiter<Name>,
@@ -200,9 +201,10 @@ impl<W: Wanted> Writer<W> {
         }
     }
 
-    /// Returns until when the due writes must wait, or `None` if they may be sent now. More than one batch of them
-    /// indicates a failover, whose Lease writes must go first. Such a backlog waits for [`FAILOVER_DELAY`] from
-    /// `backlog_since`, which this sets when it begins and clears when it ends.
+    /// Returns until when the due writes must wait, or `None` if they may be sent now.
+    ///
+    /// More than one batch of writes is a backlog. It indicates a failover, whose Lease writes must go first, so it
+    /// waits for [`FAILOVER_DELAY`]. `backlog_since` is set to the start of the backlog, and cleared at its end.
     fn postpone_backlog(
         &mut self,
         due_writes: usize,
@@ -213,9 +215,9 @@ impl<W: Wanted> Writer<W> {
             return None;
         }
 
-        // `compared` caches the last comparison of the desired with the actual statuses. Drop it, because during a
-        // backlog it would keep the old version of each updated Service in memory.
-        self.compared = Compared::default();
+        // Drop the cached comparison of desired and actual statuses. During a backlog it would keep the old version of
+        // each updated Service in memory.
+        self.last_comparison = Compared::default();
         let failover_settled = *backlog_since.get_or_insert_with(Instant::now) + FAILOVER_DELAY;
         (Instant::now() < failover_settled).then_some(failover_settled)
     }
@@ -235,7 +237,7 @@ impl<W: Wanted> Writer<W> {
     /// was just written waits for `RETRY_INTERVAL`.
     fn plan_writes(&mut self, wanted: &CowMap<Name, W>) -> WritePlan<W> {
         self.update_outdated(wanted);
-        let Compared { services, outdated, .. } = &self.compared;
+        let Compared { services, outdated, .. } = &self.last_comparison;
 
         let now = Instant::now();
         let mut plan =
@@ -260,12 +262,17 @@ impl<W: Wanted> Writer<W> {
     }
 
     /// Finds out which Services differ from their `wanted` status, and forgets the write attempts and errors of the
-    /// others. An attempt is also forgotten if another status is wanted by now.
+    /// others. An attempt is also forgotten if another status is wanted by now. Where the allocator writes a Service's
+    /// status, only the annotations are compared.
     fn update_outdated(&mut self, wanted: &CowMap<Name, W>) {
         let services = self.services.borrow_and_update().clone();
-        self.compared.update(wanted, services.unwrap_or_default(), self.allocator_owns_status);
+        self.last_comparison.update(
+            wanted,
+            services.unwrap_or_default(),
+            self.allocator_owns_status,
+        );
 
-        let outdated = &self.compared.outdated;
+        let outdated = &self.last_comparison.outdated;
         self.last_attempts.retain(|name, (attempted, _)| {
             wanted.get(name) == Some(attempted) && outdated.contains(name)
         });
@@ -314,8 +321,10 @@ impl<W: Wanted> Writer<W> {
                 result => result,
             };
             if result.is_ok() {
+                // Use up one token of the Service's rate limit.
                 self.limiter.take(wanted.name(), now);
             } else {
+                // Drop the API client.
                 self.server.renew();
             }
             self.log_result(wanted.name(), result);
@@ -335,15 +344,18 @@ impl<W: Wanted> Writer<W> {
     }
 }
 
-/// Whether the Service has the desired status and annotations.
+/// Whether the Service has the desired annotations and status. The status is not compared if the allocator writes it.
 fn is_up_to_date(service: &Service, wanted: &impl Wanted, allocator_owns_status: bool) -> bool {
     let has_annotations =
         annotations(wanted).all(|(name, value)| service.annotations.get(name) == value.as_deref());
+    // The allocator leaves the status alone if the Service names its addresses in the `loadbalancerIPs` annotation.
     let is_allocators_status = allocator_owns_status && !service.has_own_addresses();
     has_annotations && (is_allocators_status || service.ingress == wanted.ingress())
 }
 
+/// Returns the annotations to write on a Service, without their prefix. The value `None` removes one.
 fn annotations(wanted: &impl Wanted) -> impl Iterator<Item = (&'static str, Option<String>)> {
+    // Without a host, that annotation is left as it is.
     let host = wanted.host().map(|host| (HOST, Some(host.to_string())));
     wanted.annotations().into_iter().chain(host)
 }
@@ -381,9 +393,11 @@ async fn write_with_retries(
     write(client.clone(), wanted, allocator_owns_status).await
 }
 
-/// Writes a Service's annotations and, unless the allocator owns it, its load balancer status. The allocator never owns
-/// that of a Service whose annotation names its addresses. Uses `update`, because Go kube-vip's RBAC rules do not grant
-/// `patch`. Unknown fields are preserved.
+/// Writes a Service's annotations and its load balancer status. With `allocator_owns_status`, the status is written
+/// only if an annotation names the Service's addresses.
+///
+/// Replaces the whole object, because Go kube-vip's RBAC rules grant `update` but not `patch`. Unknown fields are
+/// preserved.
 async fn write(
     client: Client,
     wanted: &impl Wanted,

@@ -46,11 +46,11 @@ impl Identity {
     /// keeps its state on the node.
     pub(super) fn from_container(container: &Value) -> Self {
         // If `svc_enable` cannot be read, the instance name in the liveness probe tells whether Services are enabled.
-        let instance_in_probe = probed_instance(container);
+        let instance_in_probe = instance_in_liveness_probe(container);
         let serves_services = is_enabled(container, "svc_enable", "services")
             .unwrap_or(instance_in_probe != Some(CONTROL_PLANE_INSTANCE));
 
-        // The role follows from the default instance name, which for a named installation is that name.
+        // Choose the role. Each role has a default instance name, from which `from_instance` builds the identity.
         let mut identity = match setting(container, "svc_installation", "installation") {
             Some(name) => Self::from_instance(name),
             None if serves_services => Self::from_instance(SERVICES_INSTANCE),
@@ -83,7 +83,7 @@ pub(super) struct Agent {
     pub(super) pod: Value,
     pub(super) identity: Identity,
     /// Without our liveness probe, it may be Go kube-vip.
-    pub(super) is_ours: bool,
+    pub(super) has_our_liveness_probe: bool,
 }
 
 impl Agent {
@@ -110,11 +110,11 @@ impl Agent {
         }
 
         let container = items(&pod["spec"]["containers"]).find(|container| {
-            container["name"] == CONTAINER || probed_instance(container).is_some()
+            container["name"] == CONTAINER || instance_in_liveness_probe(container).is_some()
         })?;
         let identity = Identity::from_container(container);
-        let is_ours = probed_instance(container).is_some();
-        Some(Self { pod, identity, is_ours })
+        let has_our_liveness_probe = instance_in_liveness_probe(container).is_some();
+        Some(Self { pod, identity, has_our_liveness_probe })
     }
 
     /// The name of the node that the Pod runs on, or is meant for; empty if unknown.
@@ -133,9 +133,12 @@ impl Agent {
             && owners.any(|owner| owner["kind"] == "DaemonSet" && owner["name"] == target.name)
     }
 
-    /// Whether it is another agent that uses the same state on its node.
+    /// Whether this agent is not part of the DaemonSet being uninstalled (the `target`), but keeps its state on the
+    /// node under the same instance name. Only agents that certainly run this program count.
     pub(super) fn shares_instance_with(&self, target: &Target) -> bool {
-        self.is_ours && self.identity.instance == target.instance() && !self.belongs_to(target)
+        self.has_our_liveness_probe
+            && self.identity.instance == target.instance()
+            && !self.belongs_to(target)
     }
 
     pub(super) fn describe(&self) -> String {
@@ -145,7 +148,7 @@ impl Agent {
 
 /// The value of `--instance` in the container's liveness probe, if that runs `kube-vip` as in our
 /// manifests.
-pub(super) fn probed_instance(container: &Value) -> Option<&str> {
+pub(super) fn instance_in_liveness_probe(container: &Value) -> Option<&str> {
     let probe: Vec<_> = items(&container["livenessProbe"]["exec"]["command"]).map(text).collect();
     if !probe.first()?.ends_with("kube-vip") {
         return None;

@@ -132,14 +132,17 @@ impl Cluster {
         operation: String,
         request: std::result::Result<http::Request<Vec<u8>>, request::Error>,
     ) -> Result<Value> {
-        // Building the request fails if an object's name is invalid. The message reads "failed to name the DaemonSet".
+        // `request` is an error if an object's name is invalid.
+        let failed_verb = "name";
         let request =
-            request.map_err(|error| UninstallError::Request("name", error.to_string()))?;
+            request.map_err(|error| UninstallError::Request(failed_verb, error.to_string()))?;
         let Self(connection) = self;
         let deadline = Instant::now() + RETRY_PERIOD;
 
         loop {
             let client = connection.client();
+            // Any answer from the server is handled in the first two arms. The others give the reason why there was
+            // none.
             let cause = match timeout(REQUEST_TIMEOUT, client.request(request.clone())).await {
                 Ok(Ok(answer)) => {
                     connection.has_answered.store(true, Ordering::Relaxed);

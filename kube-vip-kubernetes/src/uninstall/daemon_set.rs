@@ -7,7 +7,7 @@ use kube::api::{DeleteParams, ListParams, Preconditions};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::agents::{Agent, CONTAINER, is_enabled, probed_instance, setting};
+use super::agents::{Agent, CONTAINER, instance_in_liveness_probe, is_enabled, setting};
 use super::cluster::{Cluster, POLL_INTERVAL, name_of, named, namespace_of};
 use super::pods::{Pods, STANDBY_GRACE_PERIOD, State};
 use super::target::{APP_ARMOR, CLEANUP, copy_fields};
@@ -28,11 +28,12 @@ pub struct DaemonSet {
 }
 
 impl DaemonSet {
-    /// Reads it with kubectl's configuration, or the Pod's service account. `None` if it does not exist.
+    /// Reads kube-vip's DaemonSet from the cluster, using kubectl's configuration or the Pod's service account. Returns
+    /// `None` if it does not exist.
     ///
     /// # Errors
     ///
-    /// It cannot be read, or runs another program.
+    /// The DaemonSet cannot be read, or runs another program.
     pub async fn find(namespace: &str, name: &str) -> Result<Option<Self>> {
         Self::read(&Cluster::connect().await?, namespace, name, &Overrides::default()).await
     }
@@ -42,7 +43,7 @@ impl DaemonSet {
     ///
     /// # Errors
     ///
-    /// It cannot be read, or runs another program.
+    /// The DaemonSet cannot be read, or runs another program.
     pub async fn read(
         cluster: &Cluster,
         namespace: &str,
@@ -73,25 +74,32 @@ impl DaemonSet {
         self.object["metadata"]["annotations"]["meta.helm.sh/release-name"].as_str()
     }
 
-    /// Whether the kubelets, and this process, may reach the API server through these agents.
+    /// Whether these agents may hold the control plane's VIP. If so, the kubelets and this process may depend on them
+    /// to reach the API server.
     pub fn may_hold_control_plane(&self) -> bool {
-        is_enabled(&self.container, "cp_enable", "controlplane") != Some(false)
+        let variable = "cp_enable";
+        let flag = "controlplane";
+        // A setting that cannot be read (`None`) may be on.
+        is_enabled(&self.container, variable, flag) != Some(false)
     }
 
-    /// Checks that the DaemonSet runs this program and not Go kube-vip, whose manifests work with
-    /// either image. Our liveness probe is proof enough; otherwise it runs `cleanup --help` from
-    /// that image in a Pod.
+    /// Checks that the DaemonSet's image is this program, and not Go kube-vip. A manifest for Go kube-vip can run
+    /// either.
+    ///
+    /// A liveness probe from our own manifests settles the question. Otherwise this runs `kube-vip cleanup --help` from
+    /// the image in a Pod.
     ///
     /// # Errors
     ///
     /// That Pod has failed, or has not succeeded by the deadline.
     pub async fn check_image(&self, deadline: Instant) -> Result<()> {
-        if probed_instance(&self.container).is_some() {
+        if instance_in_liveness_probe(&self.container).is_some() {
             return Ok(());
         }
 
         let node = self.node_for_image_check().await?;
         let pods = self.pods();
+        // `manifest` supplies the `cleanup` command.
         let mut pod = pods.manifest(&node, &["--help"]);
         pod["spec"]["containers"][0]["image"] = self.container["image"].clone();
 
@@ -115,7 +123,8 @@ impl DaemonSet {
         Ok(with_agent.or(nodes.first()).cloned().unwrap_or_default())
     }
 
-    /// Like [`Self::start_standby_pods`], but returns the number of nodes.
+    /// Starts the Pods that clean up each node once the DaemonSet is deleted, by [`Self::start_standby_pods`]. Returns
+    /// the number of nodes that have no such Pod running at the `deadline`.
     ///
     /// # Errors
     ///
@@ -124,9 +133,11 @@ impl DaemonSet {
         Ok(self.start_standby_pods(deadline).await?.len() as u64)
     }
 
-    /// Starts a Pod on each node that waits for the DaemonSet's deletion and then cleans up, even
-    /// if the API server's VIP vanishes with it. Nodes where another agent uses the same state are
-    /// skipped. Returns the nodes whose Pod is not running at the deadline.
+    /// Starts a standby Pod on each node. The Pod waits until the DaemonSet is deleted, and then cleans up the node.
+    /// That works even if the API server's VIP vanishes with the DaemonSet. Nodes where another agent uses the same
+    /// state are skipped.
+    ///
+    /// Returns the nodes that are unreachable, or whose Pod is not running at the deadline.
     ///
     /// # Errors
     ///
@@ -222,7 +233,9 @@ impl DaemonSet {
     pub async fn installed(cluster: &Cluster) -> Result<Vec<String>> {
         let mut installed = Vec::new();
         for object in cluster.list(ALL_DAEMON_SETS, ListParams::default()).await? {
-            if agent_container(&object).and_then(probed_instance).is_some() {
+            let has_our_liveness_probe =
+                agent_container(&object).and_then(instance_in_liveness_probe).is_some();
+            if has_our_liveness_probe {
                 installed.push(format!("{} -n {}", name_of(&object), namespace_of(&object)));
             }
         }

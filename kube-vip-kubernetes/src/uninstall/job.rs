@@ -3,13 +3,12 @@
 use serde_json::{Value, json};
 
 use super::Overrides;
-use super::target::references;
+use super::target::pull_secret_references;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 
-/// The manifests of a Job that runs `kube-vip uninstall` once the DaemonSet is deleted, and of its
-/// permissions. The Job may not delete the DaemonSet itself, so that it is harmless beside a
-/// reinstallation.
+/// The manifests of a Job that runs `kube-vip uninstall` once the DaemonSet is deleted, and of its permissions. The Job
+/// has no permission to delete the DaemonSet, so it does no harm if kube-vip has been installed again.
 pub fn job(
     namespace: &str,
     daemon_set: &str,
@@ -89,7 +88,7 @@ fn pod_spec(
             },
         }],
         "hostNetwork": true,
-        "imagePullSecrets": references(&overrides.pull_secrets),
+        "imagePullSecrets": pull_secret_references(&overrides.pull_secrets),
         "nodeSelector": { "kubernetes.io/os": "linux" },
         "restartPolicy": "Never",
         "serviceAccountName": service_account,

@@ -28,8 +28,8 @@ pub(super) async fn remove(
         Role::Services => Some(Installation::default()),
         Role::Installation(name) => match Installation::new(name) {
             Ok(installation) => Some(installation),
-            // Agents can also have a name that only separates their state on the node (an instance name). If it is
-            // invalid for an installation, they have no objects of their own.
+            // No installation can have this name. It only named the agents' state on each node, so there are no
+            // annotations or Leases under it.
             Err(_) => return Ok(Vec::new()),
         },
     };
@@ -81,16 +81,13 @@ fn nodes_of_other_agents<'a>(
     }
 
     for agent in agents {
-        // `is_ours` is false for a Pod without this implementation's liveness probe, which only suggests Go kube-vip. A
-        // cleanup under the same instance name proves it: our agents hold a lock that would have prevented that.
-        let is_go_kube_vip = !agent.is_ours
+        // A Pod without our liveness probe may be Go kube-vip. That is certain if its node was cleaned under the same
+        // instance name, because one of our agents would have blocked the cleanup with its lock.
+        let is_go_kube_vip = !agent.has_our_liveness_probe
             && agent.identity.instance == target.instance()
             && outcomes.get(agent.node()) == Some(&Outcome::Cleaned);
-        // `belongs_to` is true for the Pods of the uninstalled DaemonSet.
-        if agent.identity.role == target.identity.role
-            && !agent.belongs_to(target)
-            && !is_go_kube_vip
-        {
+        let is_being_uninstalled = agent.belongs_to(target);
+        if agent.identity.role == target.identity.role && !is_being_uninstalled && !is_go_kube_vip {
             nodes.push(agent.node());
         }
     }
@@ -136,13 +133,14 @@ fn owns_lease(installation: &Installation, lease: &str) -> bool {
         return true;
     }
 
-    // The record of other load balancers is only used by agents for Services, so it always belongs to the installation.
-    // The other stores do so only if it has a name. Otherwise they are shared by all agents without one.
+    // Only agents for Services use the store of other load balancers, so it always belongs to the installation. A named
+    // installation also has its own copy of each other store. Without a name, those are shared with other agents.
     let mut stores = vec![BALANCERS_STORE];
     if installation.name().is_some() {
         stores.extend([REGISTRY, DHCP_STORE, EGRESS_STORE, POOLS_STORE]);
         stores.extend(SERVICE_STORES.iter().map(|(store, _)| *store));
     }
+    // `installation.store` returns the name of the store's Lease in this installation.
     stores.iter().any(|store| installation.store(store) == lease)
 }
 
@@ -161,13 +159,13 @@ fn is_services_lease_suffix(suffix: &str) -> bool {
 /// records none. A later installation needs that record to renew or release the state.
 fn external_state(installation: &Installation, lease: &Value) -> Option<&'static str> {
     // Records are stored as annotations, so a Lease without any is empty.
-    lease["metadata"].get("annotations")?;
+    let _records = lease["metadata"].get("annotations")?;
 
-    // A store is a Lease that holds records. Each entry has a store's default name, and a description of its content.
-    // The list of other load balancers is left out, because it describes nothing that must be renewed or released.
+    // Each entry has the default name of a Lease with such records, and a description for the user. The list of other
+    // load balancers is left out, because nothing in it must be renewed or released.
     let mut stores = vec![(DHCP_STORE, "DHCP leases")];
     stores.extend(SERVICE_STORES.iter().filter(|(store, _)| *store != BALANCERS_STORE));
-    // `installation.store` returns the name of that store's Lease in this installation.
+    // `installation.store` turns a default name into the one that this installation uses.
     let found = stores.into_iter().find(|(store, _)| installation.store(store) == name_of(lease));
     found.map(|(_, content)| content)
 }

@@ -168,17 +168,17 @@ impl Cleanup {
         Ok(())
     }
 
-    /// The cleanup Pod for the current attempt. It refuses to clean up if it starts too late, when the agents may have
-    /// been installed again. Each attempt allows more time for that start.
+    /// Builds the cleanup Pod for the current attempt. The Pod has an expiry time, after which it refuses to clean up,
+    /// because by then the agents may have been installed again. Each attempt allows more time.
     fn pod_manifest(&self, pods: &Pods<'_>, deadline: Instant) -> Value {
         // The node checks the expiry by its own clock, which may be ahead of ours. `failed_at` is when the last Pod
         // failed by that clock, so use it if it is later.
         let node_time = Timestamp::now().max(self.failed_at.unwrap_or_default());
         let expiry = node_time.as_second() + START_SECONDS * self.attempts;
-        // Build a Pod that cleans up only if it starts before `expiry`.
-        let mut pod = pods.expiring(&self.node, expiry);
+        let mut pod = pods.expiring_manifest(&self.node, expiry);
 
-        // If an image ignores the expiry, the kubelet stops the Pod at the deadline, or after an hour at the latest.
+        // In case the image does not support the expiry, the kubelet also stops the Pod at the deadline, or after an
+        // hour at the latest.
         let remaining = deadline.saturating_duration_since(Instant::now());
         pod["spec"]["activeDeadlineSeconds"] = json!(remaining.as_secs().clamp(1, 3600));
         pod
@@ -200,7 +200,8 @@ impl Cleanup {
             }
             Some(State::Failed { reason, time }) => {
                 self.failed_at = *time;
-                // An agent that still runs at the last attempt cannot be one that is just exiting.
+                // At first, a running agent may be one of ours that is still exiting. If it is still there at the last
+                // attempt, it must be another one.
                 if reason.contains(ALREADY_RUNNING_MESSAGE) && self.attempts == MAX_ATTEMPTS {
                     self.record_failed_attempt(Outcome::InUse(
                         "an agent outside the DaemonSet".to_owned(),

@@ -48,7 +48,7 @@ impl Pods<'_> {
     }
 
     /// A Pod that cleans up at once, unless it starts after the Unix time `expiry`.
-    pub(super) fn expiring(&self, node: &str, expiry: i64) -> Value {
+    pub(super) fn expiring_manifest(&self, node: &str, expiry: i64) -> Value {
         let mut pod = self.manifest(node, &[]);
         let variable = json!({ "name": EXPIRY_VARIABLE, "value": expiry.to_string() });
         let variables = &mut pod["spec"]["containers"][0]["env"];

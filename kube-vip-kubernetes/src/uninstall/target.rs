@@ -7,7 +7,7 @@ use kube_vip_types::Installation;
 use serde_json::{Value, json};
 
 use super::agents::{
-    CONTAINER, CONTROL_PLANE_INSTANCE, Identity, SERVICES_INSTANCE, probed_instance,
+    CONTAINER, CONTROL_PLANE_INSTANCE, Identity, SERVICES_INSTANCE, instance_in_liveness_probe,
 };
 use super::cluster::{Cluster, named, namespace_of};
 use super::daemon_set::{ALL_DAEMON_SETS, agent_container};
@@ -61,9 +61,11 @@ impl Target {
         }
     }
 
-    /// Works out what to clean up for a DaemonSet that is gone: from the record of an earlier run,
-    /// the user's `--instance`, or else the DaemonSet's name. A name that is usual for both
-    /// control-plane and Service agents gives two targets.
+    /// Works out what to clean up for a DaemonSet that is gone: from the record of an earlier run, the user's
+    /// `--instance`, or else the DaemonSet's name.
+    ///
+    /// A name such as `kube-vip-ds` does not tell whether the agents were for the control plane or for Services. The
+    /// result then has a target for each.
     ///
     /// # Errors
     ///
@@ -85,6 +87,7 @@ impl Target {
             (Some(recorded), _) => recorded,
             (None, Some(instance)) => vec![Identity::from_instance(instance)],
             (None, None) => {
+                // Before guessing, make sure that the user has not just named the wrong namespace.
                 check_other_namespaces(cluster, name).await?;
                 implied_instances(name)?.into_iter().map(Identity::from_instance).collect()
             }
@@ -128,7 +131,7 @@ impl Target {
             spec["containers"][0]["image"] = json!(image);
         }
         if !overrides.pull_secrets.is_empty() {
-            spec["imagePullSecrets"] = references(&overrides.pull_secrets);
+            spec["imagePullSecrets"] = pull_secret_references(&overrides.pull_secrets);
         }
     }
 
@@ -161,6 +164,8 @@ impl Target {
         format!("{}-cleanup", self.name)
     }
 
+    /// Returns the API path of the Pod templates in which `uninstall` records its target, so that a later run can
+    /// continue after the DaemonSet is gone.
     pub(super) fn records_path(&self) -> String {
         format!("/api/v1/namespaces/{}/podtemplates", self.namespace)
     }
@@ -170,7 +175,8 @@ impl Target {
     }
 }
 
-pub(super) fn references(names: &[String]) -> Value {
+/// Converts the `names` of Secrets into the value of a Pod's `imagePullSecrets`.
+pub(super) fn pull_secret_references(names: &[String]) -> Value {
     names.iter().map(|name| json!({ "name": name })).collect()
 }
 
@@ -179,7 +185,9 @@ pub(super) fn references(names: &[String]) -> Value {
 async fn check_other_namespaces(cluster: &Cluster, name: &str) -> Result<()> {
     let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
     for daemon_set in cluster.list(ALL_DAEMON_SETS, by_name).await? {
-        if agent_container(&daemon_set).and_then(probed_instance).is_some() {
+        let has_our_liveness_probe =
+            agent_container(&daemon_set).and_then(instance_in_liveness_probe).is_some();
+        if has_our_liveness_probe {
             return Err(UninstallError::OtherNamespace(namespace_of(&daemon_set).to_owned()));
         }
     }

@@ -35,7 +35,11 @@ impl<'a> StatusPass<'a> {
         for (name, service) in services {
             if tracker.may_keep(&name.namespace, service) {
                 // These Services follow MetalLB's rules, so only a sharing key lets them share an address.
-                tracker.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
+                tracker.mark_all_taken(
+                    &service.ingress_ips,
+                    service,
+                    /* shares_by_port */ false,
+                );
                 kept.push((name, service));
             } else {
                 waiting.push((name, service));
@@ -146,7 +150,7 @@ impl AddressTracker<'_> {
         };
 
         self.check_addresses(&requested, namespace, service)?;
-        self.take_all(&requested, service, /* shares_by_port */ false);
+        self.mark_all_taken(&requested, service, /* shares_by_port */ false);
         Ok(requested)
     }
 

@@ -42,9 +42,11 @@ impl Allocation {
     }
 }
 
-/// Computes which Services need which address updates, without any I/O. Only Services that
-/// `is_ours` accepts get addresses, but those of all Services count as taken. `reserved` addresses,
-/// such as the nodes', are not allocated unless a pool explicitly offers ports on them.
+/// Computes which Services need which address updates, without any I/O. Only Services that `is_ours` accepts get
+/// addresses, but those of all Services count as taken.
+///
+/// `reserved` addresses, such as the nodes', are not allocated. The exception is a node address that a pool hands out
+/// on purpose, with a list of allowed ports (`node_ports`).
 pub(super) fn allocate<'a>(
     services: impl Iterator<Item = (&'a Name, &'a Service)>,
     policy: &'a Policy,
@@ -63,6 +65,7 @@ pub(super) fn allocate<'a>(
     // address, so those Services go first.
     let status_pass = in_status::StatusPass::keep_current_addresses(metallb_services, &mut tracker);
     tracker.take_reserved();
+    // The backlog has the other Services that may need new addresses.
     let backlog = Backlog::collect(other_services, &is_ours, &mut tracker, &mut allocation);
 
     backlog.allocate(&mut tracker, &mut allocation);
@@ -139,10 +142,13 @@ impl<'a> Backlog<'a> {
         tracker: &mut AddressTracker<'_>,
         allocation: &mut Allocation,
     ) {
-        // A user's later change of the requested address overrides the allocated one. Without one, this is `None`.
+        // A user's later change of the requested address overrides the allocated one. This is `None` if there is no
+        // such change.
         let fields_after_user_edit = service.address_fields.with_changed_request();
         let fields = fields_after_user_edit.as_ref().unwrap_or(&service.address_fields);
-        if fields.addresses.is_none() && fields.request().is_none() {
+        let has_address_annotation = fields.addresses.is_some();
+        let has_other_request = fields.request().is_some();
+        if !has_address_annotation && !has_other_request {
             self.waiting.push((name, service));
             return;
         }
@@ -172,8 +178,9 @@ impl<'a> Backlog<'a> {
             }
         }
 
-        // Such a Service may still have an address in its status, as from another load balancer. Those go first, so
-        // that they keep it if it is in their pool. Otherwise the oldest goes first.
+        // A waiting Service may still have an address in its status, as from another load balancer. Serve those
+        // Services first, so that they can keep the address if it is in their pool. Among the rest, the oldest goes
+        // first.
         waiting.sort_by_key(|(name, service)| {
             (service.ingress_ips.is_empty(), &service.created, *name)
         });
@@ -202,22 +209,25 @@ fn missing_families(service: &Service, addresses: &[IpAddr]) -> Vec<Family> {
 #[derive(Debug)]
 enum Taken {
     /// The address is used exclusively.
-    Whole,
+    Exclusive,
     /// Only these ports are used; Services that allow sharing may use the rest.
     Ports(BTreeSet<u16>),
     /// The same, for Services with this sharing key.
-    Keyed(Sharing),
+    SharedByKey(Sharing),
 }
 
 impl Taken {
-    /// Adds another Service's use of the same address. If the two do not share it in the same way, no room is left.
+    /// Adds another Service's use of the same address. If the two do not share it in the same way, no further Service
+    /// may use it.
     fn merge(&mut self, added: Self) {
         match (self, added) {
             (Self::Ports(existing), Self::Ports(added)) => existing.extend(added),
-            (Self::Keyed(existing), Self::Keyed(added)) if existing.key == added.key => {
+            (Self::SharedByKey(existing), Self::SharedByKey(added))
+                if existing.key == added.key =>
+            {
                 existing.ports.extend(added.ports);
             }
-            (existing, _) => *existing = Self::Whole,
+            (existing, _) => *existing = Self::Exclusive,
         }
     }
 }
@@ -253,12 +263,13 @@ impl<'a> AddressTracker<'a> {
         }
     }
 
-    /// Marks an address as used by the Service, merging that with its other users. It stays
-    /// available on other ports if the Service has a MetalLB sharing key, or if `shares_by_port`
-    /// (the ConfigMap's `allow-share`) is set and the address is outside the named pools.
+    /// Marks an address as used by the Service, in addition to any other Services that use it.
+    ///
+    /// The address stays available on other ports in two cases. The Service has a MetalLB sharing key. Or
+    /// `shares_by_port` (the ConfigMap's `allow-share`) is set, and the address is outside the named pools.
     fn take(&mut self, address: IpAddr, service: &Service, shares_by_port: bool) {
-        // A pool can offer ports on a node's own address. All Services share that address, so it is never taken.
-        // Conflicts between their ports are resolved outside the allocator.
+        // A pool can offer ports on a node's own address (`node_ports`, unrelated to NodePorts). All Services share
+        // that address, so it is never taken. Conflicts between their ports are resolved outside the allocator.
         if self.policy.node_ports(address).is_some() {
             return;
         }
@@ -266,9 +277,9 @@ impl<'a> AddressTracker<'a> {
         let usage = if shares_by_port && self.policy.pool_of(address).is_none() {
             Taken::Ports(service.ports.clone())
         } else if let Some(sharing) = &service.sharing {
-            Taken::Keyed(sharing.clone())
+            Taken::SharedByKey(sharing.clone())
         } else {
-            Taken::Whole
+            Taken::Exclusive
         };
 
         match self.taken.entry(address) {
@@ -281,11 +292,11 @@ impl<'a> AddressTracker<'a> {
 
     /// Marks the reserved addresses as used exclusively.
     fn take_reserved(&mut self) {
-        self.taken.extend(self.reserved.iter().map(|address| (*address, Taken::Whole)));
+        self.taken.extend(self.reserved.iter().map(|address| (*address, Taken::Exclusive)));
     }
 
     /// Marks each of `addresses` as used by the Service. See [`Self::take`] for `shares_by_port`.
-    fn take_all(&mut self, addresses: &[IpAddr], service: &Service, shares_by_port: bool) {
+    fn mark_all_taken(&mut self, addresses: &[IpAddr], service: &Service, shares_by_port: bool) {
         for address in addresses {
             self.take(*address, service, shares_by_port);
         }
@@ -302,24 +313,24 @@ impl<'a> AddressTracker<'a> {
     ) {
         let shares_by_port = is_ours && self.namespace_pools.allows_sharing(namespace);
         let specified: Vec<IpAddr> = fields.specified_addresses().collect();
-        self.take_all(&specified, service, shares_by_port);
+        self.mark_all_taken(&specified, service, shares_by_port);
 
         // `0.0.0.0` and `::` ask for DHCP. Such addresses, and those of other load balancers, are only in the status.
         let uses_dhcp = specified.iter().any(IpAddr::is_unspecified);
         if !is_ours || specified.is_empty() || uses_dhcp {
-            self.take_all(&service.ingress_ips, service, shares_by_port);
+            self.mark_all_taken(&service.ingress_ips, service, shares_by_port);
         }
     }
 
-    /// Chooses addresses for a Service that specifies none, and returns its updated fields. An
-    /// address that another load balancer has given it is kept, even outside all pools.
+    /// Chooses addresses for a Service that is waiting for them, because it specifies none itself, and returns its
+    /// updated fields. An address that another load balancer has given it is kept, even outside all pools.
     fn allocate_to_waiting(
         &mut self,
         namespace: &str,
         service: &Service,
     ) -> Result<AddressFields, Problem> {
         if self.has_inherited_address(namespace, service) {
-            self.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
+            self.mark_all_taken(&service.ingress_ips, service, /* shares_by_port */ false);
             let kept = service
                 .address_fields
                 .with_addresses(&service.ingress_ips, /* interface */ None);
@@ -334,21 +345,23 @@ impl<'a> AddressTracker<'a> {
             }
             Err(problem) => {
                 // The Service keeps using the addresses in its status.
-                self.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
+                self.mark_all_taken(&service.ingress_ips, service, /* shares_by_port */ false);
                 Err(problem)
             }
         }
     }
 
     /// Whether the Service's status has an address that is in no pool, and so comes from an earlier load balancer. Such
-    /// an address is kept, because the Service's clients know it. That does not apply if kube-vip has managed the
-    /// Service before, if it asks kube-vip for a pool, or if its status has a reserved address.
+    /// an address is kept, because the Service's clients know it.
+    ///
+    /// The answer is no if kube-vip has managed the Service before, if the Service requests a kube-vip pool, or if the
+    /// status has a reserved address.
     fn has_inherited_address(&self, namespace: &str, service: &Service) -> bool {
         let addresses = &service.ingress_ips;
         let has_reserved = addresses.iter().any(|address| self.reserved.contains(address));
         // On a Service with MetalLB's annotations, the request for a pool was meant for MetalLB.
         let has_asked_for_pool = service.requested_pool.is_some() && !service.is_from_metallb;
-        let was_managed_before = service.address_fields.is_labelled();
+        let was_managed_before = service.address_fields.has_kube_vip_label();
         if was_managed_before || has_asked_for_pool || has_reserved {
             return false;
         }
@@ -362,9 +375,7 @@ impl<'a> AddressTracker<'a> {
 
     /// Returns `fields` with the allocated `addresses`.
     ///
-    /// `spec.loadBalancerIP` stays unchanged for an address from a named pool, or a Service that
-    /// came from MetalLB, because MetalLB would take it for a request. `interface` does not apply
-    /// to named pools.
+    /// `interface` is the value for the Service's interface annotation. It is ignored for an address from a named pool.
     fn updated_fields(
         &self,
         service: &Service,
@@ -377,6 +388,8 @@ impl<'a> AddressTracker<'a> {
         let interface = if is_from_named_pool { None } else { interface };
 
         let mut updated = fields.with_addresses(addresses, interface);
+        // Leave `spec.loadBalancerIP` as it was. MetalLB would mistake a value that we write there for the user's
+        // request.
         if is_from_named_pool || service.is_from_metallb {
             updated.load_balancer_ip.clone_from(&fields.load_balancer_ip);
         }
@@ -469,8 +482,8 @@ impl<'a> AddressTracker<'a> {
         addresses: &[IpAddr],
     ) -> Result<(), Problem> {
         let Ok((key, pool)) = self.namespace_pools.pool_for(namespace) else {
-            // There is no pool to compare with. An address that `loadBalancerIP` or MetalLB's annotation requests needs
-            // none.
+            // The namespace has no pool. That is fine if the user has requested the address, in `loadBalancerIP` or
+            // MetalLB's annotation.
             let was_set_on_purpose = fields.request().is_some();
             if !was_set_on_purpose && let Some(address) = addresses.first() {
                 return Err(Problem::Orphaned(*address));
@@ -478,7 +491,8 @@ impl<'a> AddressTracker<'a> {
             return Ok(());
         };
 
-        // The allocator repeats its addresses in the annotation `from-pool`. A user's own may lie outside the pool.
+        // Only addresses from the allocator must be in the pool; users may choose others. The allocator marks its own
+        // with the annotation `from-pool`.
         let was_written_by_allocator = fields.from_pool.is_some();
         if was_written_by_allocator
             && let Some(address) = addresses.iter().find(|address| !pool.contains(**address))
@@ -488,10 +502,11 @@ impl<'a> AddressTracker<'a> {
         Ok(())
     }
 
-    /// Whether the named pools are considered for this Service: some exist, or it requests one. While none exists, a
-    /// request by a Service that came from MetalLB is ignored.
+    /// Whether the named pools are considered for this Service. They are if any exist, or if the Service asks kube-vip
+    /// for one.
     fn uses_named_pools(&self, service: &Service) -> bool {
         let has_named_pools = self.policy.pools().next().is_some();
+        // On a Service with MetalLB's annotations, the request for a pool was meant for MetalLB.
         has_named_pools || (service.requested_pool.is_some() && !service.is_from_metallb)
     }
 
@@ -556,7 +571,7 @@ impl<'a> AddressTracker<'a> {
             return Err(problem);
         }
         // Mark the addresses as used.
-        self.take_all(&allocated, service, shares_by_port);
+        self.mark_all_taken(&allocated, service, shares_by_port);
         Ok(allocated)
     }
 
@@ -604,8 +619,9 @@ impl<'a> AddressTracker<'a> {
 
     /// Whether the Service may use an address of a namespace's pool, because the address is free or can be shared.
     ///
-    /// Services can share an address if they have the same MetalLB sharing key (`Keyed`). With `shares_by_port`, they
-    /// can also share an IPv4 address on different ports (`Ports`). An address that is taken `Whole` is never shared.
+    /// Services can share an address if they have the same MetalLB sharing key (`SharedByKey`). With `shares_by_port`,
+    /// they can also share an IPv4 address on different ports (`Ports`). An address that is taken `Exclusive` is never
+    /// shared.
     fn is_free_or_shareable(
         &self,
         address: &IpAddr,
@@ -619,8 +635,8 @@ impl<'a> AddressTracker<'a> {
                     && Family::of(*address) == Family::V4
                     && ports.is_disjoint(&service.ports)
             }
-            Some(Taken::Keyed(sharing)) => sharing.admits(service),
-            Some(Taken::Whole) => false,
+            Some(Taken::SharedByKey(sharing)) => sharing.admits(service),
+            Some(Taken::Exclusive) => false,
         }
     }
 }

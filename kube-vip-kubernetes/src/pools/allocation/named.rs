@@ -95,21 +95,24 @@ pub(super) fn has_status_address(pool: &NamedPool, service: &Service) -> bool {
     service.ingress_ips.iter().any(|address| pool.contains(*address))
 }
 
-/// The sort key of a pool's `offer`, which has an address or `None` for each IP family of the
-/// Service. The lowest key is best: complete if the Service needs that, then keeping a present
-/// address, then covering the earlier families.
+/// Returns the sort key of a pool's `offer`, which has an address or `None` for each IP family of the Service. The
+/// lowest key is best, so each part is `true` for a drawback.
+///
+/// The worst drawback is a missing family if the Service wants all of them. Next comes losing the Service's present
+/// address. Last, a missing family is worse the earlier the Service lists it.
 fn rank(offer: &[Option<IpAddr>], service: &Service) -> (bool, bool, Vec<bool>) {
     let wants_all = service.requires_dual_stack || service.ingress_ips.len() > 1;
     let is_incomplete = wants_all && offer.contains(&None);
-    let keeps_address = offer.iter().flatten().any(|address| service.ingress_ips.contains(address));
+    let loses_address =
+        !offer.iter().flatten().any(|address| service.ingress_ips.contains(address));
     let missing_families = offer.iter().map(Option::is_none).collect();
-    (is_incomplete, !keeps_address, missing_families)
+    (is_incomplete, loses_address, missing_families)
 }
 
 impl<'a> AddressTracker<'a> {
-    /// Takes addresses from the best of `pools`: preferably one that keeps the Service's present
-    /// address and has all of its IP families, and among equals the first. An offer that lacks a
-    /// family is accepted unless the Service requires dual-stack.
+    /// Takes addresses from the best of `pools`: preferably one that keeps the Service's present address and has all of
+    /// its IP families, and among equals the first. The pool may lack an address for one family, unless the Service
+    /// requires dual-stack.
     pub(super) fn allocate_from_named_pools(
         &mut self,
         pools: &[Named<'a>],
@@ -117,20 +120,21 @@ impl<'a> AddressTracker<'a> {
     ) -> Result<Vec<IpAddr>, Problem> {
         // A pool's offer has an address or `None` for each IP family of the Service.
         let offers = pools.iter().map(|pool| self.offer(*pool, service));
-        let offer = offers.min_by_key(|offer| rank(offer, service)).ok_or(Problem::NoneAssigns)?;
+        let offer =
+            offers.min_by_key(|offer| rank(offer, service)).ok_or(Problem::NoPoolAssigns)?;
         let allocated: Vec<IpAddr> = offer.iter().flatten().copied().collect();
 
         let missing = service.families.iter().zip(&offer).find(|(_, address)| address.is_none());
-        let accepts_partial_offer = !allocated.is_empty() && !service.requires_dual_stack;
+        let is_missing_family_fatal = allocated.is_empty() || service.requires_dual_stack;
         if let Some((family, _)) = missing
-            && !accepts_partial_offer
+            && is_missing_family_fatal
         {
             let names: Vec<&str> = pools.iter().map(|(name, _)| *name).collect();
             let ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges);
             return Err(Problem::no_address(names.join(" or "), ranges, *family, &self.reserved));
         }
 
-        self.take_all(&allocated, service, /* shares_by_port */ false);
+        self.mark_all_taken(&allocated, service, /* shares_by_port */ false);
         Ok(allocated)
     }
 
@@ -176,12 +180,14 @@ impl<'a> AddressTracker<'a> {
         first_untaken(free, &self.taken)
     }
 
-    /// Whether an address is free, or shared under the Service's key on other ports.
+    /// Whether a named pool can give `address` to the Service. The address must be free, or its users must have the
+    /// Service's MetalLB sharing key and other ports.
     pub(super) fn is_available(&self, address: &IpAddr, service: &Service) -> bool {
         match self.taken.get(address) {
             None => true,
-            Some(Taken::Keyed(sharing)) => sharing.admits(service),
-            Some(Taken::Whole | Taken::Ports(_)) => false,
+            Some(Taken::SharedByKey(sharing)) => sharing.admits(service),
+            // `Ports` is sharing without a key, which named pools do not allow.
+            Some(Taken::Exclusive | Taken::Ports(_)) => false,
         }
     }
 }

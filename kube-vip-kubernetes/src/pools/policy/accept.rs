@@ -30,15 +30,15 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb_namespace: Option
     // The ConfigMap defines both named pools and pools per namespace.
     let config_map = config_map_data(listings).unwrap_or_default();
     builder.update_pools(&mut policy.definitions.pools, &config_map);
-    // Addresses from deleted pools may still be in use, so remember their ranges. Without a successful list of the
-    // ConfigMap, the last pools per namespace stay.
+    // Addresses from deleted pools may still be in use, so remember their ranges.
     policy.definitions.remember_former_pools(&last.definitions);
+    // If the ConfigMap could not be listed, the last pools per namespace stay.
     if listings.is_listed(Kind::ConfigMap) {
         policy.by_namespace = config_map.into();
     }
 
-    // `has_all_pools` says that no pool is invalid or unreadable. At this point `problems` concerns only the pools.
-    // `AddressPool` is MetalLB's kind, of which there must be at least one object.
+    // `has_all_pools` says that no pool is invalid or unreadable. At this point `problems` concerns only the pools. The
+    // flag is also false if there is no MetalLB pool (`AddressPool`) at all.
     policy.has_all_pools = builder.problems.is_empty()
         && listings.is_listed(Kind::ConfigMap)
         && listings.has_any(Kind::AddressPool);
@@ -103,7 +103,7 @@ fn retire_deleted_metallb_pools(
 }
 
 impl Definitions {
-    /// Keeps only the ConfigMap's pools and the former ones.
+    /// Drops everything that came from MetalLB. The ConfigMap's pools stay, including its deleted ones (`former`).
     fn without_metallb(self) -> Self {
         let pools = self.pools.into_iter().filter(|(_, pool)| !pool.is_metallb);
         Self { pools: pools.collect(), former: self.former, ..Self::default() }
@@ -156,13 +156,14 @@ impl<'a> Builder<'a> {
         pools: &mut BTreeMap<String, NamedPool>,
         config_map: &BTreeMap<String, String>,
     ) {
-        // A pool whose key was removed from the ConfigMap is dropped at once. That is known only if it could be listed.
+        // Drop the pools whose key was removed from the ConfigMap. Skip this if the ConfigMap could not be listed.
         let pool_texts = named_pool_texts(config_map);
         if self.listings.is_listed(Kind::ConfigMap) {
             pools.retain(|name, pool| pool.is_metallb || pool_texts.contains_key(name.as_str()));
         }
 
-        // Parse the pools of both sources, and keep those that differ from their last version.
+        // Parse the pools of both sources, and keep those that differ from their last version. `translate_all` reads
+        // `pools` only to report whether an invalid object has a valid earlier version.
         let mut changed = self.translate_all(Kind::AddressPool, pools, |spec, object| {
             metallb::pool(spec, &object.labels)
         });
@@ -184,7 +185,8 @@ impl<'a> Builder<'a> {
         insert_all(pools, changed);
     }
 
-    /// Reports and removes the `changed` pools that conflict with another pool.
+    /// Reports and removes the `changed` pools that conflict with another pool. `pools` has the last valid version of
+    /// each pool.
     fn remove_conflicting(
         &mut self,
         pools: &BTreeMap<String, NamedPool>,
@@ -193,6 +195,8 @@ impl<'a> Builder<'a> {
         while let Some((index, error)) = conflict(pools, changed) {
             let (name, pool) = changed.remove(index);
             let kind = if pool.is_metallb { Kind::AddressPool } else { Kind::ConfigMap };
+            // A pool of the same name from the other source (MetalLB or the ConfigMap) is no earlier version of this
+            // one.
             let has_valid_version =
                 pools.get(name).is_some_and(|last| last.is_metallb == pool.is_metallb);
             self.report_invalid(kind, name, &error, has_valid_version);
@@ -208,6 +212,8 @@ impl<'a> Builder<'a> {
         let aliases = self.community_aliases();
         let profiles = self.bfd_profiles();
 
+        // Each map has the last valid versions, which `translate_all` reads only to word its reports. Valid objects
+        // overwrite their entry. Invalid and deleted ones keep theirs.
         let valid_peers = self.translate_all(Kind::BgpPeer, peers, |spec, _| {
             metallb::peer(spec, listings, &profiles)
         });
@@ -293,11 +299,14 @@ impl<'a> Builder<'a> {
     fn report_unreadable_kinds(&mut self, reads_metallb: bool) {
         let listings = self.listings;
         for (kind, listing) in &listings.0 {
+            // A `listing` is the result of one list request: objects, or a failure. Group the kinds with an equal
+            // result.
             let kinds = listings.kinds_with(listing);
             if kinds.first() != Some(kind) {
                 continue;
             }
 
+            // There is no text for a successful list.
             if let Some(text) = describe_list_failure(listing, &kinds, reads_metallb) {
                 // The failure is an error, except for a missing CRD: the last known objects then stay in force.
                 let is_error = *listing != Listing::NotInstalled;

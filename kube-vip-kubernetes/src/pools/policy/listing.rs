@@ -211,8 +211,8 @@ impl Scope {
         }
     }
 
-    /// Tries a list, and returns why the API server refuses it; `None` if it succeeds or fails
-    /// otherwise.
+    /// Sends one list request, to find out whether the API server refuses it. Returns the kind of refusal for the
+    /// statuses 403, 404 and 500. Returns `None` after a success or any other error.
     async fn probe_refusal(&self, server: &Access) -> Option<Listing> {
         let client = LazyClient::new(server.clone()).client().await.ok()?;
         let api = self.api(client);
@@ -285,6 +285,8 @@ impl Status {
 }
 
 impl AnyObject {
+    /// Returns the key under which this object is stored: `NAMESPACE/NAME` for a Service, and just the name for other
+    /// kinds.
     pub(super) fn key(&self, kind: Kind) -> String {
         if kind == Kind::Service { name_of(self).to_string() } else { self.name_any() }
     }

@@ -83,13 +83,16 @@ pub struct ObjectProblem {
 }
 
 impl Policy {
-    /// The policy that follows from a ConfigMap's `data` alone.
+    /// Computes the policy from a ConfigMap's `data` alone.
     pub fn from_config_map(data: &serde_json::Value) -> Self {
+        // Pretend that a list has returned just this ConfigMap. Its name and UID do not matter.
         let object =
             listing::Object { uid: String::new(), labels: Labels::new(), content: data.clone() };
         let listing = listing::Listing::Objects([(String::new(), object)].into());
         let listings = listing::Listings([(Kind::ConfigMap, listing)].into());
-        accept::next(&Self::default(), &listings, None)
+        let previous_policy = Self::default();
+        let metallb_namespace = None;
+        accept::next(&previous_policy, &listings, metallb_namespace)
     }
 
     /// The named pools that share an address with any pool of `other`.
@@ -134,15 +137,18 @@ impl Policy {
     pub fn prefix(&self, advertisement: &Advertisement, address: IpAddr) -> Option<IpNet> {
         // The settings per IP version are arrays with IPv4 first.
         let version_index = usize::from(address.is_ipv6());
-        if !advertisement.aggregates[version_index] {
+        let is_aggregated = advertisement.aggregates[version_index];
+        if !is_aggregated {
             return Some(address.into());
         }
 
+        // The length is stored with the `BGPAdvertisement` (its "binding") that this advertisement came from.
         let length = self.definitions.bgp_binding_of(advertisement)?.prefix_lengths[version_index]?;
         let aggregate = IpNet::new(address, length).ok()?.trunc();
 
         let (_, pool) = self.pool_of(address)?;
         let range = pool.ranges.iter().find(|range| range.spans(address))?;
+        // A longer prefix is a smaller network.
         let fits_in_range = range.shortest_prefix()? <= aggregate.prefix_len();
         fits_in_range.then_some(aggregate)
     }
@@ -180,6 +186,7 @@ impl Policy {
 
     /// Whether MetalLB's pools and their CRD were gone before any agent saw them.
     pub fn has_lost_pools(&self) -> bool {
+        // Pools that an agent has seen are remembered, so they would still be among `self.pools()`.
         self.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds)
             && self.pools().all(|(_, pool)| !pool.is_metallb)
     }
@@ -198,8 +205,8 @@ impl Definitions {
             .find(|binding| std::ptr::eq(&raw const binding.advertisement, advertisement))
     }
 
-    /// All advertisements: those defined within current and former pools, and MetalLB's separate
-    /// objects.
+    /// Returns all advertisements: those inside the pools, including deleted pools (`former`), and those from MetalLB's
+    /// `L2Advertisement` and `BGPAdvertisement` objects (`bindings`).
     fn advertisements(&self) -> impl Iterator<Item = &Advertisement> {
         let former = self.former.iter().map(|(_, pool)| pool);
         let inline = self.pools.values().chain(former).flat_map(|pool| &pool.advertisements);

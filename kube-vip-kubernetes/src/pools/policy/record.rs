@@ -24,22 +24,24 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Objects that refer to each other are applied within this time, and get no event meanwhile.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// Reads the last valid pool definitions, which the allocating host stores in the Lease `name`.
 /// Retries until the API server answers. They are empty if the Lease is missing, invalid or
 /// forbidden.
 pub(super) async fn read(server: &Access, name: Option<LeaseName>) -> Definitions {
     let Some(name) = name else { return Definitions::default() };
-    let request_timeout = RETRY_INTERVAL;
-    let retry_delay = SETTLE_TIME;
+
     loop {
-        match timeout(request_timeout, Store::new(server.clone(), name.clone()).read(KEY)).await {
+        match timeout(READ_TIMEOUT, Store::new(server.clone(), name.clone()).read(KEY)).await {
             Ok(Ok(text)) => return decode(text.as_deref(), &name),
             // An API server that is starting denies everything. So believe a denial only once some request of this
             // process has succeeded.
             Ok(Err(error)) if error::is_forbidden(&error) && server.requests().has_succeeded() => {
                 return Definitions::default();
             }
-            Ok(Err(_)) | Err(_) => sleep(retry_delay).await,
+            Ok(Err(_)) | Err(_) => sleep(READ_RETRY_DELAY).await,
         }
     }
 }
@@ -114,12 +116,14 @@ impl Recorder {
 
     /// Stores `text` in the Lease unless the last write has done so, and logs each new error. `None` removes it.
     async fn write_if_changed(&mut self, text: Option<String>) {
+        // `last_written` is `None` unless the last write has succeeded, and `Some(None)` after a removal.
         if self.last_written.as_ref() == Some(&text) {
             return;
         }
 
         let error = write(&mut self.store, text.as_deref()).await.err();
         self.last_written = error.is_none().then_some(text);
+        // Warn if the error differs from the last one. A recovery is not logged.
         self.last_error.note(error, warn_not_recorded, /* recovered */ || ());
     }
 }

@@ -123,7 +123,8 @@ struct DeletionTimer {
 }
 
 impl DeletionTimer {
-    /// Objects that were deleted before the start get no delay.
+    /// Creates a timer that has already expired, so that objects which were deleted before the agent started are
+    /// forgotten at once. `delay` applies to later deletions.
     fn expired() -> Self {
         Self { due: Some(Instant::now()), delay: DELETION_DELAY }
     }
@@ -138,13 +139,15 @@ impl DeletionTimer {
         let now = Instant::now();
 
         // After MetalLB's CRDs have been missing, a user may restore its objects one by one. Meanwhile the others look
-        // deleted. So wait for the longer `RESTORATION_TIME`, until all pools are back and no deletion is pending.
+        // deleted, so use a longer delay. Return to the normal one when the timer is idle (`due` is `None`) and the
+        // last policy had all pools.
         if policy.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds) {
             self.delay = RESTORATION_TIME;
         } else if self.due.is_none() && last.has_all_pools {
             self.delay = DELETION_DELAY;
         }
 
+        // A running timer continues. An idle or expired one starts anew.
         let due = match self.due {
             Some(running_until) if running_until > now => running_until,
             _ => now + self.delay,
@@ -276,8 +279,9 @@ fn refers_to_secrets(listings: &Listings) -> bool {
     listings.of(Kind::BgpPeer).any(|(_, peer)| peer.content["passwordSecret"]["name"].is_string())
 }
 
-/// The MetalLB kinds of which `definitions` still has a deleted object. Empty if all pools have
-/// vanished, as after an uninstallation, so that the last known objects stay in force.
+/// Returns the MetalLB kinds with an object that is still in `definitions`, but was deleted from the cluster.
+///
+/// Returns none if all pools have vanished, as after an uninstallation, so that the last known objects stay in force.
 fn deleted_kinds(definitions: &Definitions, listings: &Listings) -> Vec<Kind> {
     let have_all_pools_vanished = !listings.has_any(Kind::AddressPool)
         && definitions.pools.values().any(|pool| pool.is_metallb);
@@ -285,7 +289,8 @@ fn deleted_kinds(definitions: &Definitions, listings: &Listings) -> Vec<Kind> {
         return Vec::new();
     }
 
-    // `forget_deleted` tells whether a kind has deleted objects, so run it on a copy.
+    // `forget_deleted` removes the deleted objects, and returns whether there were any. Only that answer is needed
+    // here, so work on a copy.
     let mut remaining = definitions.clone();
     let mut kinds = Vec::new();
     for kind in Kind::METALLB {

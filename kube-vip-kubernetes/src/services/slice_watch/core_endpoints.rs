@@ -165,7 +165,7 @@ mod tests {
     use super::*;
     use crate::cache::Reflector;
     use crate::services::Slices;
-    use crate::services::slices::Labelled;
+    use crate::services::slices::SliceWithService;
 
     fn object(subsets: &Value) -> Endpoints {
         let metadata = json!({ "name": "web", "namespace": "shop" });
@@ -187,7 +187,7 @@ mod tests {
             (Event::Delete(object(&json!([unready]))), 0),
         ] {
             for event in converter.convert(event) {
-                reflector.handle::<Labelled>(Ok(event));
+                reflector.handle::<SliceWithService>(Ok(event));
             }
             assert_eq!(slices.borrow().as_ref().unwrap().iter().count(), expected);
         }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, interval, sleep_until};
 use tracing::debug;
 
 use self::source::Source;
-use super::slices::{self, Labelled};
+use super::slices::{self, SliceWithService};
 use super::{Name, Services, Slices, name_of};
 use crate::cache::Reflector;
 use crate::client::{Access, LazyClient};
@@ -49,11 +49,16 @@ pub fn follow_slices(
     namespace: Option<&str>,
     services: watch::Receiver<Option<Services>>,
 ) -> watch::Receiver<Option<Slices>> {
-    // The cache is saved on disk under the first name, and is required to start without the API server. The second name
-    // is the resource that is then reported as stale.
-    let saved_as = Spec::required("endpointslices").of("endpointslices");
-    let (reflector, receiver) =
-        Reflector::saved("EndpointSlices", &server, saved_as, format::SLICES);
+    // A start without the API server needs the saved copy of this cache. While that copy is in use, the API resource is
+    // reported as stale.
+    let saved_as = Spec::required(/* name on disk */ "endpointslices")
+        .of(/* API resource */ "endpointslices");
+    let (reflector, receiver) = Reflector::saved(
+        /* name in logs */ "EndpointSlices",
+        &server,
+        saved_as,
+        format::SLICES,
+    );
     tokio::spawn(run(server, namespace.map(str::to_owned), services, reflector));
     receiver
 }
@@ -97,8 +102,7 @@ async fn run(
             () = reflector.cache.closed() => return,
             event = events.next() => {
                 let Some(event) = event else { return };
-                // `Labelled` is a slice together with its Service.
-                reflector.handle::<Labelled>(event.map(|event| with_service(event, &services)));
+                reflector.handle::<SliceWithService>(event.map(|event| with_service(event, &services)));
             }
             // Wake up when the next comparison is allowed.
             () = sleep_until(relists.paused_until), if is_list_complete && !may_compare => {}
@@ -113,7 +117,7 @@ async fn run(
             }
             () = sleep_until(next_relist.unwrap_or_else(Instant::now)), if may_relist => {
                 for slice in list_due(&source, &mut client, &mut relists.due).await {
-                    reflector.handle::<Labelled>(Ok(with_service(Event::Apply(slice), &services)));
+                    reflector.handle::<SliceWithService>(Ok(with_service(Event::Apply(slice), &services)));
                 }
             }
         }
@@ -164,11 +168,11 @@ impl Relists {
         comparison: Comparison,
     ) {
         let started = Instant::now();
-        let incomplete = self.compare(services, reflector, comparison);
+        let to_relist = self.compare(services, reflector, comparison);
         let now = Instant::now();
 
         self.paused_until = now + (now - started) * PAUSE_FACTOR;
-        self.schedule(incomplete, now);
+        self.schedule(to_relist, now);
     }
 
     /// Compares the cached slices with the Services: frees slices that no Service uses, and returns
@@ -184,30 +188,31 @@ impl Relists {
         comparison: Comparison,
     ) -> Vec<Name> {
         let retry_over_limit = comparison == Comparison::RetryOverLimit;
-        let mut incomplete = Vec::new();
+        let mut to_relist = Vec::new();
 
         // Lock order: Services before slices.
         let services = services.borrow_and_update();
-        // The closure always returns false: freeing unused slices need not wake the readers.
+        // `send_if_modified` only serves to get write access. The closure returns false, because freeing unused slices
+        // need not wake the readers.
         reflector.cache.send_if_modified(|slices| {
             let Some(slices) = slices else { return false };
             let Some(services) = &*services else { return false };
 
-            // Both `services_to_relist` methods also free the unused slices.
-            incomplete = if let Some(last) = self.last_comparison.take()
+            // Check only the changed Services if they are known, and otherwise all.
+            to_relist = if let Some(last) = self.last_comparison.take()
                 && !retry_over_limit
                 && let Some(changed) = changed_since(&last, services, slices)
             {
-                slices.services_to_relist_among(&changed, services, retry_over_limit)
+                slices.free_unused_and_find_incomplete_among(&changed, services, retry_over_limit)
             } else {
-                slices.services_to_relist(services, retry_over_limit)
+                slices.free_unused_and_find_incomplete(services, retry_over_limit)
             };
 
             self.last_comparison =
                 Some(Snapshot { services: services.clone(), slice_changes: slices.changes() });
             false
         });
-        incomplete
+        to_relist
     }
 
     /// Schedules a new list of each Service's slices, as early as its rate limit allows, unless one
@@ -247,8 +252,8 @@ fn with_service(
     event
 }
 
-/// Lists the slices of a batch of the Services that are due, and removes those from `due`. If any
-/// request fails, the whole batch is rescheduled and nothing is returned.
+/// Takes a batch of Services that are `due`, lists their slices, and removes those Services from `due`. If any request
+/// fails, the whole batch is rescheduled and nothing is returned.
 async fn list_due(
     source: &Source,
     server: &mut LazyClient,
@@ -269,6 +274,7 @@ async fn list_due(
             Ok(listed) => slices.extend(listed),
             Err(error) => {
                 debug!(error = %error::of_request(&error), "failed to list EndpointSlices");
+                // Drop the API client, so that the retry builds a new one.
                 server.renew();
                 due.extend(batch.iter().map(|name| (name.clone(), now + RETRY_INTERVAL)));
                 return Vec::new();

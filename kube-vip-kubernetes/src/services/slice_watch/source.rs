@@ -152,11 +152,13 @@ impl Source {
         }
     }
 
+    /// Returns the API for `K` in the configured namespace, or in all namespaces.
     fn api<K>(&self, client: &Client) -> Api<K>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + DeserializeOwned,
     {
-        api(self.namespace.as_deref())(client.clone())
+        let make_api = api(self.namespace.as_deref());
+        make_api(client.clone())
     }
 
     fn config(&self) -> Config {

@@ -109,8 +109,8 @@ pub(in super::super) fn bgp(
     let ipv4_length = take_aggregate_length(spec, "aggregationLength", /* host_length */ 32)?;
     let ipv6_length =
         take_aggregate_length(spec, "aggregationLengthV6", /* host_length */ 128)?;
-    // Both arrays are [IPv4, IPv6]. The lengths are stored separately, because records of earlier releases have only
-    // the flags.
+    // Both arrays are [IPv4, IPv6]. `aggregates` only says whether to aggregate. The lengths are a separate field,
+    // because the JSON that earlier releases have stored lacks them.
     advertisement.aggregates = [ipv4_length.is_some(), ipv6_length.is_some()];
     binding.prefix_lengths = [ipv4_length, ipv6_length];
     Ok(binding)

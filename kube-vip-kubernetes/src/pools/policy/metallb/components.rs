@@ -40,23 +40,29 @@ impl Components {
         }
     }
 
-    /// Whether a speaker may answer ARP.
+    /// Whether MetalLB may still be announcing addresses on the link, by ARP or NDP. Any speaker Pod may, even an
+    /// unready one.
     pub fn holds_link(&self) -> bool {
+        // If Pods cannot be listed, a ready speaker is assumed, although the set of speakers is empty.
         self.has_ready_speaker || !self.speakers.is_empty()
     }
 
-    /// Whether the speakers have had time to announce their routes.
+    /// Whether MetalLB is assumed to be announcing its routes, which is so once any speaker Pod is ready.
     pub fn holds_routes(&self) -> bool {
         self.has_ready_speaker
     }
 
-    /// Whether `node` must leave its BGP sessions to MetalLB: once any speaker is ready, or while
-    /// one starts on that node. The alphabetically last of several starting nodes keeps its own
-    /// sessions, so that the routers always have a path.
+    /// Whether MetalLB has the BGP sessions of `node`, so that kube-vip must not open them. That is so on all nodes
+    /// once any speaker is ready. Before that, it is so on the nodes where a speaker is starting.
+    ///
+    /// If speakers are starting on several nodes, kube-vip keeps the sessions of the alphabetically last, so that the
+    /// routers always have a path.
     pub fn holds_sessions_of(&self, node: &str) -> bool {
+        let speaker_nodes = &self.speakers;
         let is_last =
-            self.speakers.len() > 1 && self.speakers.last().is_some_and(|last| last == node);
-        self.holds_routes() || (self.speakers.contains(node) && !is_last)
+            speaker_nodes.len() > 1 && speaker_nodes.last().is_some_and(|last| last == node);
+        let is_any_speaker_ready = self.holds_routes();
+        is_any_speaker_ready || (speaker_nodes.contains(node) && !is_last)
     }
 }
 

@@ -88,7 +88,7 @@ pub(in super::super) fn peer(
         multihop,
         graceful_restart: spec.take("enableGracefulRestart")?,
         dual_stack: spec.take("dualStackAddressFamily")?,
-        // A peer in a VRF is disabled, with a warning.
+        // A peer in a VRF is disabled. The warning advises to use the default VRF instead.
         is_disabled: spec
             .take_unsupported("vrf", "no node connects to this peer; peer in the default VRF"),
     };
@@ -110,8 +110,8 @@ fn take_multihop(spec: &mut Spec) -> Result<bool, String> {
     Ok(multihop)
 }
 
-/// Removes the fields of a `BGPPeer` that kube-vip does not apply. Adds a warning for `connectTime`, and for
-/// `enableGracefulRestart`, which is removed only if any `L2Advertisement` exists.
+/// Removes the fields of a `BGPPeer` that kube-vip does not apply. These are `connectTime`, and `enableGracefulRestart`
+/// if any `L2Advertisement` exists. Each of the two adds a warning.
 fn remove_unsupported(spec: &mut Spec, listings: &Listings) -> Result<(), String> {
     if listings.has_any(Kind::L2Advertisement) {
         // With graceful restart, a router would keep the route of an address that has moved to another node.
