@@ -107,7 +107,7 @@ impl Sources {
             pace: detector_inputs.pace.subscribe(),
             liveness: liveness.clone(),
         };
-        let hops = neighbours::follow_at(destinations.subscribe(), peers).await?;
+        let hops = neighbours::follow_paced(destinations.subscribe(), peers).await?;
         // `notifier` tells the peers when this agent starts and stops.
         let (probes, notifier) =
             probes::start(detector_inputs.clone(), results, links.clone(), hops.clone());
@@ -286,7 +286,7 @@ impl Sources {
             messages: self.detector.messages.clone(),
             links: self.links.clone(),
             hops: self.hops.clone(),
-            datagrams: self.notifier.other_datagrams(),
+            datagrams: self.notifier.non_probe_datagrams(),
             heartbeats: self.detector.heartbeats.clone(),
             liveness: self.liveness.clone(),
             contested: contested_vips,

@@ -153,7 +153,7 @@ impl Agent {
         let digest = self.peers.record_endpoints(state);
 
         let is_applied = state.failures.is_empty() && !state.lacks_ipv6();
-        self.sources.detector.digests.set_own(if is_applied { digest } else { None });
+        self.sources.detector.digests.set_own_digest(if is_applied { digest } else { None });
     }
 }
 

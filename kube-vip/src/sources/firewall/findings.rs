@@ -158,7 +158,7 @@ fn format_local_pods_only(rule: &str, verb: &str, frontend: &Frontend) -> String
 /// service proxy.
 ///
 /// The related connections that a helper expects go to other ports of the VIP, which only the VIP's owner receives.
-pub(crate) fn helper_reason(rule: &Rule, port: &TransportAddr) -> Option<String> {
+pub(crate) fn conntrack_helper_reason(rule: &Rule, port: &TransportAddr) -> Option<String> {
     let selector = &rule.selector;
     let is_specific = (selector.names_port() || selector.names_address()) && !selector.is_negated;
     (selector.action == Action::AssignHelper && is_specific && rule.matches(port))
@@ -202,7 +202,7 @@ impl FrontendCheck<'_> {
             return Some(format!("a rule in chain `{chain}` matches the original destination"));
         }
         // The rule may assign a conntrack helper, as for FTP.
-        if let Some(reason) = helper_reason(rule, self.port) {
+        if let Some(reason) = conntrack_helper_reason(rule, self.port) {
             return Some(reason);
         }
 

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-pub(crate) use self::findings::{check, helper_reason};
+pub(crate) use self::findings::{check, conntrack_helper_reason};
 pub(crate) use self::ruleset::{follow_rules, read};
 pub(crate) use self::tables::is_managed;
 use crate::config::TransportAddr;

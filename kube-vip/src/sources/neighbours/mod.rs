@@ -97,12 +97,12 @@ pub(crate) fn read(message: &RouteNetlinkMessage) -> Option<String> {
 pub async fn follow(
     wanted: watch::Receiver<BTreeSet<IpAddr>>,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {
-    follow_at(wanted, Peers::none()).await
+    follow_paced(wanted, Peers::none()).await
 }
 
 /// Like [`follow`], but at a lower rate of probes where that is enough. `peers` says how large the cluster is, and
 /// which hosts answer heartbeats anyway.
-pub(crate) async fn follow_at(
+pub(crate) async fn follow_paced(
     wanted: watch::Receiver<BTreeSet<IpAddr>>,
     peers: Peers,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {

@@ -126,7 +126,7 @@ pub struct Notifier {
 
 impl Notifier {
     /// Subscribes to the datagrams at the peer port that are not probe messages, such as the election's.
-    pub(crate) fn other_datagrams(&self) -> Datagrams {
+    pub(crate) fn non_probe_datagrams(&self) -> Datagrams {
         self.inbox.subscribe()
     }
 

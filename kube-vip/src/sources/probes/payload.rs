@@ -48,7 +48,7 @@ impl Payload {
 
 impl EndpointDigests {
     /// Publishes the digest of this host's endpoints, if it has changed.
-    pub(crate) fn set_own(&self, digest: Option<u64>) {
+    pub(crate) fn set_own_digest(&self, digest: Option<u64>) {
         self.own.send_if_modified(|own| std::mem::replace(own, digest) != digest);
     }
 

@@ -13,7 +13,7 @@ use super::cluster::client;
 use super::network_policies::NetworkPolicies;
 use crate::config::{Protocol, TransportAddr};
 use crate::settings::Services;
-use crate::sources::firewall::{self, helper_reason};
+use crate::sources::firewall::{self, conntrack_helper_reason};
 use crate::status::condition::announce_only_command;
 use crate::status::{Code, Condition, HOST, Topic};
 use crate::view::firewall::Rule;
@@ -96,7 +96,7 @@ fn firewall_rules(services: &[Value]) -> Result<Vec<Condition>> {
 /// The finding for a firewall rule that would affect a Service with these `ports` once kube-vip balances it.
 fn effect_of_rule(rule: &Rule, service: &Value, ports: &[TransportAddr]) -> Option<Condition> {
     // kube-vip cannot balance a port to which the rule gives a conntrack helper, as for FTP.
-    if let Some(cause) = ports.iter().find_map(|port| helper_reason(rule, port)) {
+    if let Some(cause) = ports.iter().find_map(|port| conntrack_helper_reason(rule, port)) {
         let name = name(service);
         let evidence = format!("{name}: this node would leave it to kube-proxy, because {cause}");
         return Some(Code::LeftToKubeProxy.condition(name, evidence, "keep kube-proxy running"));
