@@ -74,8 +74,8 @@ impl PortReservation {
         Ok(())
     }
 
-    /// Removes this instance's ports from the sysctl, and deletes the state file that lists them. The file is deleted
-    /// even if the sysctl cannot be written.
+    /// Removes this instance's ports from the sysctl, and deletes the state file that lists them. If the sysctl
+    /// cannot be written, the file stays for another attempt.
     ///
     /// Returns what was removed, as in "PORTS from SYSCTL". Returns `None` if there was nothing to release, or after a
     /// failure, which is logged.
@@ -90,7 +90,7 @@ impl PortReservation {
                 Ports::matching(|port| reserved.contains(port) && !added.contains(port));
             set_reserved_ports(&remaining)
         });
-        if let Err(error) = result.and(fs::remove_file(self.file.path())) {
+        if let Err(error) = result.and_then(|()| fs::remove_file(self.file.path())) {
             warn!(sysctl = SYSCTL, ports = %added, %error, "failed to release the NAT ports");
             return None;
         }
