@@ -77,7 +77,7 @@ extern "C" fn abandoned() -> u32 {
 
 /// Derives the state of the user-space agent from the age of its last heartbeat:
 ///
-/// * [`AGENT_RUNNING`]: the heartbeat is recent.
+/// * [`AGENT_RUNNING`]: the heartbeat is recent, and the agent has not exited.
 /// * [`AGENT_DEAD`]: it has timed out, and the agent may have left VIPs on the interfaces.
 /// * [`ADDRESSES_GONE`]: the agent has left none, so any local VIP belongs to another program.
 /// * [`ABANDONED`]: `abandoned_after` seconds have passed, and this function stops all balancing.

@@ -43,7 +43,8 @@ pub fn is_network(net: &IpNet) -> bool {
         && !is_link_local(net.addr())
 }
 
-/// Returns the reason why `address` can never be a VIP, as a word such as "loopback". `None` means that it can be one.
+/// Returns the reason why `address` can never be a VIP, as a word such as "loopback". It does not check for the IPv4
+/// broadcast address.
 pub fn unfit_as_vip(address: IpAddr) -> Option<&'static str> {
     match address {
         _ if address.is_loopback() => Some("loopback"),

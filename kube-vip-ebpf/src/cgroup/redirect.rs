@@ -71,8 +71,8 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     let Some(frontend) = maps::frontend([high, low, ports.frontend_word()]) else {
         return Verdict::Proceed;
     };
-    // Redirection is skipped for a frontend that is being removed, for the agent's health checks, and normally once the
-    // agent is gone.
+    // Redirection is skipped for a frontend that is being removed, for the agent's health checks of a host address, and
+    // normally once the agent is gone.
     if is_exempt(call, frontend.flags) {
         return Verdict::Proceed;
     }

@@ -38,7 +38,7 @@ pub struct Ipv6Address {
 
 impl Ipv6Address {
     #[inline(always)]
-    pub fn of(bytes: &[u8; 16]) -> Self {
+    pub fn from_octets(bytes: &[u8; 16]) -> Self {
         let [high, low] = frame::address_words(bytes);
         Self { high, low }
     }

@@ -59,8 +59,8 @@ pub(super) fn if_established<F: Family>(
     Some(to_backend::<F>(ctx, ip, transport, flow_record, length, choice))
 }
 
-/// Removes the record of an earlier connection when a SYN reuses its 5-tuple. Otherwise the new connection's segments
-/// could match that record, and go to the wrong backend.
+/// Removes the record of an earlier connection whose 5-tuple a SYN reuses, but only if that record could send the new
+/// connection's segments to the wrong backend.
 #[inline(always)]
 fn remove_earlier_record<F: Family>(flow: &F::Tuple, choice: &BackendChoice) {
     if !choice.is_handled_here() {

@@ -249,7 +249,7 @@ fn report_changed_client_hop<F: Family>(
     }
 }
 
-/// Counts a drop and returns its verdict if the packet must not be sent on to the next hop `next_hop`: the switch has
+/// Counts a drop and returns its verdict if the packet must not be sent on to `next_hop`: the switch has
 /// flooded a frame for another host, or the TTL has expired. Otherwise returns `None`.
 #[inline(always)]
 pub(super) fn drop_if_unforwardable<F: Family>(

@@ -70,7 +70,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let clock = CLOCK.get(0)?;
 
     if is_tcp {
-        // The digest is derived from the hash seed, so it identifies the cluster.
+        // The digest covers the inputs of the hash seed, so it is equal on the cluster's hosts.
         if request.kind != Kind::Question || request.digest != settings.digest {
             return None;
         }

@@ -18,8 +18,8 @@ stage!(run[stray4, stray6, tc_stray4, tc_stray6] = chosen(handle));
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, choice: BackendChoice) -> Option<Verdict> {
     let ctx = packet.context();
     let (_, ip, transport) = transport::headers::<F>(packet)?;
-    // A packet that starts a flow gets here only if this host has no backend for it. The stages for unknown connections
-    // forward it to another host.
+    // A packet that may start a flow gets here if this host has no backend for it, or if its NAT flow has turned out to
+    // be unusable. The stages for unknown connections forward it to another host, or refuse it.
     if transport.may_begin_flow() {
         return Some(Verdict::unknown_connection(choice));
     }

@@ -128,7 +128,7 @@ fn assign_interfaces(
 /// Returns a copy of `old_pruned` with the changes of Services between `old_requested` and `new_requested` applied.
 /// `old_pruned` is `old_requested` without what this host cannot serve.
 ///
-/// Returns `None` if a change touches the control plane, or a Service or address that was pruned from `old_requested`.
+/// Returns `None` if a change touches the control plane, or a Service or address that pruning has removed or altered.
 /// The `changed_vips` are only checked for that; the caller applies them.
 fn with_changed_services(
     old_requested: &Config,

@@ -201,7 +201,7 @@ impl State {
             config: &self.config,
             view: &self.view,
             desired: &self.desired,
-            // The newest results of the probes of backends.
+            // The newest results of the probes of backends that agree with the applied plan.
             verdicts: self.connections.for_report().verdicts(),
             fence: self.drivers.dataplane.fence(),
             // The features report on all Services.

@@ -653,8 +653,8 @@ impl Schedule {
         due.into_iter().take(limit)
     }
 
-    /// Records the result of a connect probe, which connects to the backend, unless the schedule has stopped waiting
-    /// for it. Returns whether the backend has recovered from a failure of that probe.
+    /// Records the result of a connect probe, unless the schedule has stopped waiting for it. Returns whether the
+    /// backend has recovered from a failure of that probe.
     pub(super) fn finish_connect_probe(
         &mut self,
         target: Target,

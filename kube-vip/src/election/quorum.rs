@@ -403,7 +403,7 @@ impl Election for Member {
             // This field is about the main Kubernetes Lease, which a quorum does not have.
             leads: None,
             first_epoch: 1,
-            // All hosts derive the seed of their load balancing tables from the shared secret.
+            // The seed of the load balancing tables derives from the shared secret. All hosts adopt the leader's.
             seed: self.settings.protection.keyring().map(Keyring::seed),
             // Warns if other users can read the secret file.
             notice: self.secret.exposure_warning(),

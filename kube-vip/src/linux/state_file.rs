@@ -139,7 +139,8 @@ impl StateFile {
 
     /// Returns the value and the time since it was written.
     ///
-    /// # Errors The file is missing, corrupt, accessible to other users, from an earlier boot, or was written for other
+    /// # Errors
+    /// The file is missing, corrupt, accessible to other users, from an earlier boot, or was written for other
     /// settings.
     pub fn read<T: DeserializeOwned>(&self) -> Result<(T, Duration), StateFileError> {
         let (content, age) = self.read_bytes()?;

@@ -355,8 +355,8 @@ impl LeaseState {
         last_heard.is_none_or(|heard| heard + CLAIM_LIFETIME <= now)
     }
 
-    /// Handles the announcement of the agent `from` that it intends to take the Lease. Schedules a reply, and a veto if
-    /// the current holder may still serve the VIPs.
+    /// Handles the announcement of the agent `from` that it intends to take the Lease. May schedule a reply. If this
+    /// host has a vote, it also schedules a veto while the current holder may still serve the VIPs.
     fn hear_intent(&mut self, now: Duration, from: &str, members: &Members) {
         // The holder is a third agent that claims the Lease and is still heard.
         let holder = self.live_rival_other_than(now, from, members);

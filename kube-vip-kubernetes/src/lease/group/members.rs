@@ -130,7 +130,7 @@ impl Member {
 
 impl Members {
     /// Creates the view of an agent that knows no other agents yet. In a large cluster, only `max_delegates` agents
-    /// (the delegates) send regular heartbeats and vote; the others only listen.
+    /// (the delegates) send frequent heartbeats and vote.
     pub(super) fn new(node: String, max_delegates: usize) -> Self {
         Self {
             node,
@@ -152,7 +152,7 @@ impl Members {
     /// delegates have changed.
     ///
     /// In a large cluster, only the first `max_delegates` agents in a common order are delegates, which send regular
-    /// heartbeats and vote. The others only listen.
+    /// heartbeats and vote. The others send rarely, but may still hold a Lease.
     pub(super) fn set(&mut self, members: BTreeMap<String, bool>) -> bool {
         let previous_roster = self.roster();
 

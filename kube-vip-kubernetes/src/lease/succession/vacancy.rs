@@ -336,8 +336,8 @@ impl Succession {
         let lease = self.candidate.timing.lease;
 
         // A holder asks for a failover delay if a move would end connections, and then gets a longer grace period. That
-        // does not apply if the VIP leads to the holder's own API server, which may be dead. Agents announce deferrals
-        // only for such Leases.
+        // does not apply if the VIP leads to the holder's own API server, which may be dead. `announces_deferrals` is
+        // set only for such Leases.
         let leads_to_own_api_server = step.lease_state.announces_deferrals;
         let is_costly = !holder.failover_delay().is_zero() && !leads_to_own_api_server;
         let holder_grace = if is_costly { 2 * lease } else { lease / 2 };

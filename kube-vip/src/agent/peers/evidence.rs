@@ -62,8 +62,8 @@ impl<'a> Evidence<'a> {
     fn has_just_failed(&self, now: Instant) -> bool {
         let Some(since) = self.stopped_answering_ping_at() else { return false };
 
-        // A ping failure counts only until the peer's connections would be reset. By then, the slower probes and the
-        // neighbour table have noticed any real failure. Otherwise the peer has merely begun to filter ping.
+        // A ping failure counts only until the slower probes and the neighbour table have had time to notice a real
+        // failure. If they have not, the peer may merely have begun to filter ping.
         let failure_counts_for = RESET_AFTER * self.observations.probe_interval_factor;
         let is_recent = now < since + failure_counts_for;
         is_recent && !self.has_answered_since(since)

@@ -76,7 +76,7 @@ impl FencedHost {
             dataplane.expire_rules();
         }
 
-        // Stop answering ARP and neighbour discovery for the elected VIPs.
+        // With the nftables data plane, stop answering ARP and neighbour discovery for the elected VIPs at once.
         dataplane.silence(uplinks, config.vips.elected())?;
 
         let sysctls = open_sysctls(dir, config, &dataplane);

@@ -453,7 +453,7 @@ impl Driver {
     fn install_reset_rules_if_needed(&mut self, view: &View) {
         if self.resets.is_none() && view.drops_input() && !view.config.remote_peers.is_empty() {
             self.resets = ResetRules::open(&view.config.instance);
-            // Opening writes nothing. This call restores all missing nftables rules, and so writes these too.
+            // Opening writes nothing. This call restores any missing delivery and reset rules, and so writes these.
             self.repair_deliveries();
         }
     }

@@ -33,8 +33,8 @@ impl PostponedMoves {
     /// Postpones each move of a Service address to another Lease, between `before` and `after`, if the holder of its
     /// old Lease has stopped answering.
     ///
-    /// The address is free only once the old Lease is taken over or expires. No host competes for a Lease without
-    /// addresses, so moving the address at once could leave only the slow expiry.
+    /// The address is free only once the old Lease is taken over or expires. Moving the address at once could end all
+    /// campaigns for that Lease, and so leave only the slow expiry.
     pub(super) fn update(
         &mut self,
         before: &Vips,

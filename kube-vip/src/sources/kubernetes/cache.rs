@@ -75,7 +75,7 @@ impl Cache {
     /// bound on the backends that they use.
     pub(super) fn merge(&mut self, part: Self, backends: usize) {
         self.services.extend(part.services);
-        // Deduct them from the room in the eBPF map. `None` means that it may be full, and forces a full evaluation.
+        // Deduct them from the room in the eBPF map. `None` means that it may be full, and disables `apply_slices`.
         self.spare_backends =
             self.spare_backends.and_then(|spare_backends| spare_backends.checked_sub(backends));
     }

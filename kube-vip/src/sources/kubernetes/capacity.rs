@@ -85,7 +85,8 @@ pub(crate) fn with_max_flows(limits: &Limits, max_flows: u32) -> Limits {
 }
 
 /// Returns the eBPF map sizes for an agent that serves Services. It raises the `configured` sizes to at least the
-/// defaults. If the `known` Services need more than 75% of a map, that map gets twice what they need.
+/// defaults. If the `known` Services need more than 75% of a map, that map gets twice what they need, rounded up to
+/// a power of two.
 pub(super) fn limits_for_services(
     configured: &Limits,
     known: Option<(&Services, &Slices)>,

@@ -134,7 +134,7 @@ impl Input {
         Arc::make_mut(&mut config.features).tunnels = self.options.clone();
 
         // Tunnels need the TC hook instead of XDP. It is used from the start, so that a failover need not switch hooks.
-        // `XdpMode::None` means that no eBPF programs are loaded.
+        // `XdpMode::None` turns the ingress program off at every hook, and stays as it is.
         if config.xdp_mode != XdpMode::None {
             config.xdp_mode = XdpMode::Tc;
         }

@@ -172,7 +172,7 @@ impl Heartbeat {
     }
 
     /// Whether to ask the host by ARP too, which no firewall on it stops. Once it has answered ARP, it is not asked
-    /// again.
+    /// again during the same series of missed heartbeats.
     fn needs_arp_check(&self) -> bool {
         let is_suspect = match self.state {
             // Ask only after certain numbers of missed heartbeats.

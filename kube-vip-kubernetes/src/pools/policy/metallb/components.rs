@@ -43,7 +43,7 @@ impl Components {
     /// Whether MetalLB may still be announcing addresses on the link, by ARP or NDP. Any speaker Pod may, even an
     /// unready one.
     pub fn holds_link(&self) -> bool {
-        // If Pods cannot be listed, a ready speaker is assumed, although the set of speakers is empty.
+        // If Pods could never be listed, a ready speaker is assumed, although the set of speakers is empty.
         self.has_ready_speaker || !self.speakers.is_empty()
     }
 

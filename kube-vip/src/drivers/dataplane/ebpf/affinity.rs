@@ -210,7 +210,8 @@ impl Sessions {
     }
 
     /// Records the backend of each flow as its client's affinity session. Reads only the flows of one `kind` to the
-    /// frontends in `ports`. A flow is ignored if it would move a client away from a working backend.
+    /// frontends in `ports`. A known client's flow is ignored if its backend accepts no connections, or if it would
+    /// move the client away from one that does.
     fn scan_flows(
         &self,
         flow_maps: &Records,
@@ -533,8 +534,8 @@ fn read_sessions(
 ) -> Result<Vec<Session>, SysError> {
     let mut sessions = Vec::new();
     let to_local_backends = kind == FlowKind::Local;
-    // Iterate over the flows to local backends, or else over the NAT flows.
 
+    // Iterate over the flows to local backends, or else over the NAT flows.
     flow_maps.visits(to_local_backends, |flow, server, timestamp| {
         if let Some(session) = session_of_flow(flow, server, timestamp)
             && ports.contains(&session.port)
@@ -545,8 +546,10 @@ fn read_sessions(
     Ok(sessions)
 }
 
-/// Builds the affinity session for a flow to `server`. `started_at` is in seconds since boot. Returns `None` unless the
-/// flow is TCP, UDP or SCTP.
+/// Builds the affinity session for a flow to `server`. Returns `None` unless the flow is TCP, UDP or SCTP.
+///
+/// `started_at` is the record's timestamp in seconds since boot. For a NAT flow, an established UDP flow or a closed
+/// connection, that is the time of its last packet instead of its start.
 fn session_of_flow(flow: &Flow, server: SocketAddr, started_at: u32) -> Option<Session> {
     // Treat a flow without a start time as current.
     let seen = if started_at == 0 { clock::seconds() } else { started_at };

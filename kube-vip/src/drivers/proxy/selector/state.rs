@@ -31,7 +31,7 @@ pub(super) struct State {
 pub(super) enum Choice {
     /// It already counts the connection.
     Server(Arc<Server>),
-    /// There is no room yet, on the `required_server` server if the client belongs to one.
+    /// There is no room yet, on the `required_server` if the client belongs to one.
     Full {
         required_server: Option<SocketAddr>,
     },

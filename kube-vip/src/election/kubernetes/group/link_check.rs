@@ -242,7 +242,7 @@ impl LinkChecker {
     /// cluster's nodes.
     ///
     /// Returns whether a host outside the cluster should answer: a gateway, or another neighbour with a known MAC
-    /// address.
+    /// address that is not an IPv6 link-local one.
     async fn ask_neighbours(
         &mut self,
         links: &[Link],

@@ -81,7 +81,7 @@ impl FlowCache {
         self.pause()
     }
 
-    /// Allocates the flow cache's array, and installs it in the outer_map map through which the programs reach it.
+    /// Allocates the flow cache's array, and installs it in the outer map through which the programs reach it.
     fn create(&self) -> Result<(), SysError> {
         // One half of the array holds open connections, and the other handshakes.
         let bucket_count = 2 * BUCKETS;

@@ -700,8 +700,8 @@ impl FlowTables {
         let room = capacity.saturating_sub(flows);
 
         // A table that is nearly full even after a sweep holds established flows, which may be long dead. They must not
-        // lock new clients out, so new flows get no limit, and the kernel evicts the oldest records for them. The
-        // threshold is half of the usual number of flows between two checks.
+        // lock new clients out, so new flows get no limit, and the kernel evicts the oldest records for them. Nearly
+        // full means room for at most half of the minimum number of flows between two checks.
         let min_room = capacity / (2 * CHECKS_PER_CAPACITY);
         let is_nearly_full = room <= min_room;
         let until_limit = if is_nearly_full { UNREACHABLE } else { room };

@@ -165,7 +165,7 @@ impl SurveyAnalysis<'_> {
         classes
     }
 
-    /// Whether the address or the status of a Service shows that this installation serves it, rather than by the holder
+    /// Whether the address or the status of a Service shows that this installation serves it, rather than the holder
     /// of `foreign_lease`, although both may run on the same node.
     fn has_our_address_or_status(&self, service: &Service, foreign_lease: &LeaseName) -> bool {
         let is_held_under_other_lease =
