@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use anyhow::{Context, Result, anyhow};
 use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +51,10 @@ impl Slice {
         let name = object.name_any().into();
         match ports_and_backends(object) {
             Ok((ports, backends)) => Self { name, ports, backends, lacks: None },
-            Err(why) => Self { name, lacks: Some(Omission::Sense(why.into())), ..Self::default() },
+            Err(error) => {
+                let omission = Omission::Sense(error.to_string().into());
+                Self { name, lacks: Some(omission), ..Self::default() }
+            }
         }
     }
 
@@ -153,7 +157,7 @@ fn with_port(port: u16, backends: &[Backend]) -> Arc<[Backend]> {
 /// Parses the slice's ports and backends. An invalid port or address is an error.
 ///
 /// The backends are stored only once, with the first port. [`Slice::of`] makes a copy for any other port.
-fn ports_and_backends(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String> {
+fn ports_and_backends(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>)> {
     let ports = read_ports(object)?;
     let first_port = ports.first().map_or(0, |port| port.port);
     let backends = read_backends(object, first_port)?;
@@ -161,12 +165,12 @@ fn ports_and_backends(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend
 }
 
 /// Parses the slice's ports, sorted by name and protocol. An invalid port number is an error.
-fn read_ports(object: &EndpointSlice) -> Result<Vec<Port>, String> {
+fn read_ports(object: &EndpointSlice) -> Result<Vec<Port>> {
     let mut ports = Vec::new();
     for port in object.ports.iter().flatten() {
         // A port without a number means "all ports", which matches no Service port.
         let Some(number) = port.port else { continue };
-        ports.push(read_port(port).ok_or_else(|| format!("invalid port {number}"))?);
+        ports.push(read_port(port).with_context(|| format!("invalid port {number}"))?);
     }
 
     ports.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
@@ -175,7 +179,7 @@ fn read_ports(object: &EndpointSlice) -> Result<Vec<Port>, String> {
 
 /// Parses the slice's endpoints into backends on `port`, sorted by address and without duplicates. Unready ones are
 /// kept only if no endpoint serves. An invalid address is an error.
-fn read_backends(object: &EndpointSlice, port: u16) -> Result<Arc<[Backend]>, String> {
+fn read_backends(object: &EndpointSlice, port: u16) -> Result<Arc<[Backend]>> {
     let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
     let mut backends = Vec::new();
     for endpoint in object.endpoints.iter().flatten() {
@@ -203,9 +207,9 @@ fn read_backend(
     endpoint: &objects::Endpoint,
     port: u16,
     namespace: &str,
-) -> Result<Option<Backend>, String> {
+) -> Result<Option<Backend>> {
     let Some(text) = endpoint.addresses.first() else { return Ok(None) };
-    let address: IpAddr = text.parse().map_err(|_| format!("invalid IP address {text:?}"))?;
+    let address: IpAddr = text.parse().map_err(|_| anyhow!("invalid IP address {text:?}"))?;
     // Unwrap IPv4-mapped IPv6 addresses.
     let address = address.to_canonical();
 

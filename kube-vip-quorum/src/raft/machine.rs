@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::Cursor;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use anyhow::ensure;
 use openraft::storage::RaftStateMachine;
 use openraft::{
     AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
@@ -55,7 +56,7 @@ impl Machine {
     /// The snapshot is malformed or has a newer version.
     pub fn new(snapshots: Snapshots) -> Result<Self, String> {
         let state = match snapshots.last() {
-            Some(bytes) => decode(&bytes)?,
+            Some(bytes) => decode(&bytes).map_err(|error| error.to_string())?,
             None => State { version: VERSION, ..State::default() },
         };
         let (applied, _) = watch::channel(Applied::default());
@@ -98,17 +99,15 @@ impl Machine {
 }
 
 /// Parses a snapshot. The version is read first, so that a newer format is reported as such and not as a syntax error.
-fn decode(bytes: &[u8]) -> Result<State, String> {
+fn decode(bytes: &[u8]) -> anyhow::Result<State> {
     #[derive(Deserialize)]
     struct Versioned {
         version: u32,
     }
 
-    let Versioned { version } = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-    if version > VERSION {
-        return Err(format!("unsupported version {version}, expected at most {VERSION}"));
-    }
-    serde_json::from_slice(bytes).map_err(|error| error.to_string())
+    let Versioned { version } = serde_json::from_slice(bytes)?;
+    ensure!(version <= VERSION, "unsupported version {version}, expected at most {VERSION}");
+    Ok(serde_json::from_slice(bytes)?)
 }
 
 fn storage_error(error: impl Display) -> StorageError {

@@ -6,6 +6,7 @@ use std::io;
 use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use anyhow::{Context, bail, ensure};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, OptionalSend, RaftLogReader, StorageIOError};
 use serde::{Deserialize, Serialize};
@@ -49,24 +50,21 @@ fn to_json(record: &Record) -> Vec<u8> {
     serde_json::to_vec(record).expect("log records serialize to JSON")
 }
 
-fn from_json(bytes: &[u8]) -> Result<Record, String> {
-    serde_json::from_slice(bytes).map_err(|error| error.to_string())
+fn from_json(bytes: &[u8]) -> serde_json::Result<Record> {
+    serde_json::from_slice(bytes)
 }
 
 /// Checks that the log's first record is a header of a supported format, and that it names `node` as the log's owner.
-fn check_header(record: &Record, node: NodeId) -> Result<(), String> {
+fn check_header(record: &Record, node: NodeId) -> anyhow::Result<()> {
     let &Record::Begin { format, node: owner } = record else {
-        return Err("missing header record".to_owned());
+        bail!("missing header record");
     };
 
-    if format > FORMAT {
-        return Err(format!("unsupported format {format}, expected at most {FORMAT}"));
-    }
-    if owner != node {
-        return Err(format!(
-            "the log belongs to node {owner:x}, but the identity file to node {node:x}"
-        ));
-    }
+    ensure!(format <= FORMAT, "unsupported format {format}, expected at most {FORMAT}");
+    ensure!(
+        owner == node,
+        "the log belongs to node {owner:x}, but the identity file to node {node:x}"
+    );
     Ok(())
 }
 
@@ -80,16 +78,14 @@ pub(super) struct State {
 
 impl State {
     /// Rebuilds the state from the records of the log file, which must belong to `node`.
-    pub(super) fn replay(records: &[&[u8]], node: NodeId) -> Result<Self, String> {
-        let Some((header, records)) = records.split_first() else {
-            return Err("the file is empty".to_owned());
-        };
+    pub(super) fn replay(records: &[&[u8]], node: NodeId) -> anyhow::Result<Self> {
+        let (header, records) = records.split_first().context("the file is empty")?;
         check_header(&from_json(header)?, node)?;
 
         let mut state = Self::default();
         for record in records {
             match from_json(record)? {
-                Record::Begin { .. } => return Err("duplicate header record".to_owned()),
+                Record::Begin { .. } => bail!("duplicate header record"),
                 Record::Vote(vote) => state.vote = Some(vote),
                 Record::Entry(entry) => {
                     state.entries.insert(entry.log_id.index, entry);

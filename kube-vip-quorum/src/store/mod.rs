@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
 use self::files::Files;
@@ -186,22 +187,19 @@ impl Snapshots {
     pub(crate) async fn save(&self, bytes: Vec<u8>) -> Result<(), StoreError> {
         let snapshots = self.clone();
         let saving = tokio::task::spawn_blocking(move || snapshots.save_blocking(bytes));
-        let saved = saving.await.unwrap_or_else(|error| Err(error.to_string()));
-        saved.map_err(|why| {
+        let saved = saving.await.unwrap_or_else(|error| Err(error.into()));
+        saved.map_err(|error| {
             let path = self.files.path(SNAPSHOT);
-            files::io_error("write", &path)(std::io::Error::other(why))
+            files::io_error("write", &path)(std::io::Error::other(error.to_string()))
         })
     }
 
     /// Writes a snapshot to disk, and then makes it the current one. Fails if the store has been closed.
-    fn save_blocking(&self, bytes: Vec<u8>) -> Result<(), String> {
+    fn save_blocking(&self, bytes: Vec<u8>) -> anyhow::Result<()> {
         let mut current = self.current();
-        if current.closed {
-            return Err("the state directory has been closed".to_owned());
-        }
+        ensure!(!current.closed, "the state directory has been closed");
 
-        let replaced = self.files.replace(SNAPSHOT, &record::encode(0, &bytes));
-        replaced.map_err(|error| error.to_string())?;
+        self.files.replace(SNAPSHOT, &record::encode(0, &bytes))?;
         current.bytes = Some(bytes);
         Ok(())
     }
@@ -216,8 +214,10 @@ fn open_log(files: &Arc<Files>, node: NodeId) -> Result<LogStore, StoreError> {
     let bytes = files.read(LOG)?.ok_or_else(|| StoreError::Missing(files.path(LOG)))?;
     let (records, valid_length) = record::decode(&bytes)
         .map_err(|damage| StoreError::Damaged { path: files.path(LOG), damage })?;
-    let state = State::replay(&records, node)
-        .map_err(|why| StoreError::Unreadable { path: files.path(LOG), why })?;
+    let state = State::replay(&records, node).map_err(|error| StoreError::Unreadable {
+        path: files.path(LOG),
+        why: error.to_string(),
+    })?;
 
     let writer = Writer::open(files, valid_length as u64, records.len() as u32)?;
     Ok(LogStore::new(node, state, writer))

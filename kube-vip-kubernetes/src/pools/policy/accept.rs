@@ -252,7 +252,7 @@ impl<'a> Builder<'a> {
         &mut self,
         kind: Kind,
         last: &BTreeMap<String, T>,
-        translate: impl Fn(&mut Spec, &Object) -> Result<T, String>,
+        translate: impl Fn(&mut Spec, &Object) -> anyhow::Result<T>,
     ) -> Vec<(&'a str, T)> {
         let mut valid = Vec::new();
         for (name, object) in self.listings.of(kind) {
@@ -263,7 +263,9 @@ impl<'a> Builder<'a> {
                         self.report(kind, name, /* is_refused */ false, warning);
                     }
                 }
-                Err(error) => self.report_invalid(kind, name, &error, last.contains_key(name)),
+                Err(error) => {
+                    self.report_invalid(kind, name, &error.to_string(), last.contains_key(name));
+                }
             }
         }
         valid

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Error, Result, anyhow, ensure};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube_vip_bgp::Community;
 use serde::{Deserialize, Serialize};
@@ -39,7 +40,7 @@ impl Binding {
 
     /// Takes the fields that `L2Advertisement` and `BGPAdvertisement` share: the pools, Services
     /// and nodes that they apply to.
-    fn new(spec: &mut Spec, method: Method, listings: &Listings) -> Result<Self, String> {
+    fn new(spec: &mut Spec, method: Method, listings: &Listings) -> Result<Self> {
         Ok(Self {
             pools: take_references(spec, "ipAddressPools", Kind::AddressPool, listings)?,
             pool_selector: spec.take_selector("ipAddressPoolSelectors")?,
@@ -60,7 +61,7 @@ fn take_references(
     field: &str,
     kind: Kind,
     listings: &Listings,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>> {
     let names: Vec<String> = spec.take(field)?;
     for name in names.iter().filter(|name| listings.is_absent(kind, name)) {
         let kind = kind.name();
@@ -73,7 +74,7 @@ fn take_references(
 
 /// Translates an `L2Advertisement`. A preference for nodes applies only among the nodes that may announce the address,
 /// and makes the address return to a preferred node after [`FAILBACK_SECONDS`].
-pub(in super::super) fn l2(spec: &mut Spec, listings: &Listings) -> Result<Binding, String> {
+pub(in super::super) fn l2(spec: &mut Spec, listings: &Listings) -> Result<Binding> {
     #[derive(Deserialize)]
     struct Preferred {
         weight: u8,
@@ -85,7 +86,8 @@ pub(in super::super) fn l2(spec: &mut Spec, listings: &Listings) -> Result<Bindi
     advertisement.interfaces = spec.take("interfaces")?;
 
     for Preferred { weight, preference } in spec.take::<Vec<_>>("preferredNodeSelectors")? {
-        let preference = Selector::from_api("preferredNodeSelectors", vec![preference])?;
+        let preference =
+            Selector::from_api("preferredNodeSelectors", vec![preference]).map_err(Error::msg)?;
         advertisement.preferred.push((weight.into(), preference.and(&advertisement.nodes)));
         advertisement.failback_seconds = Some(FAILBACK_SECONDS);
     }
@@ -99,7 +101,7 @@ pub(in super::super) fn bgp(
     spec: &mut Spec,
     listings: &Listings,
     aliases: &BTreeMap<String, String>,
-) -> Result<Binding, String> {
+) -> Result<Binding> {
     let mut binding = Binding::new(spec, Method::Bgp, listings)?;
     let advertisement = &mut binding.advertisement;
     advertisement.routers = take_references(spec, "peers", Kind::BgpPeer, listings)?;
@@ -117,35 +119,26 @@ pub(in super::super) fn bgp(
 }
 
 /// Takes the field `communities`, whose entries are BGP communities or names from `aliases`.
-fn take_communities(
-    spec: &mut Spec,
-    aliases: &BTreeMap<String, String>,
-) -> Result<Communities, String> {
+fn take_communities(spec: &mut Spec, aliases: &BTreeMap<String, String>) -> Result<Communities> {
     let mut values = Vec::new();
     for entry in spec.take::<Vec<String>>("communities")? {
         values.push(aliases.get(&entry).cloned().unwrap_or(entry));
     }
     Communities::try_from(values)
-        .map_err(|error| format!("{error}, or a name from a Community object"))
+        .map_err(|error| anyhow!("{error}, or a name from a Community object"))
 }
 
 /// Takes the prefix length by which routes are aggregated. `None` if it is unset or equals `host_length`, the length of
 /// a host route.
-fn take_aggregate_length(
-    spec: &mut Spec,
-    field: &str,
-    host_length: u8,
-) -> Result<Option<u8>, String> {
+fn take_aggregate_length(spec: &mut Spec, field: &str, host_length: u8) -> Result<Option<u8>> {
     let length = spec.take::<Option<u8>>(field)?.unwrap_or(host_length);
-    if length > host_length {
-        return Err(format!("{field} must be at most {host_length}"));
-    }
+    ensure!(length <= host_length, "{field} must be at most {host_length}");
     Ok((length < host_length).then_some(length))
 }
 
 /// Translates a `Community` object into pairs of a name and a BGP community. An invalid community
 /// is an error.
-pub(in super::super) fn aliases(spec: &mut Spec) -> Result<Vec<(String, String)>, String> {
+pub(in super::super) fn aliases(spec: &mut Spec) -> Result<Vec<(String, String)>> {
     #[derive(Deserialize)]
     struct Alias {
         name: String,
@@ -154,7 +147,7 @@ pub(in super::super) fn aliases(spec: &mut Spec) -> Result<Vec<(String, String)>
 
     let mut aliases = Vec::new();
     for Alias { name, value } in spec.take::<Vec<Alias>>("communities")? {
-        value.parse::<Community>()?;
+        value.parse::<Community>().map_err(Error::msg)?;
         aliases.push((name, value));
     }
     Ok(aliases)

@@ -6,6 +6,7 @@ mod peer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Error, Result, anyhow, bail, ensure};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -30,36 +31,36 @@ impl Spec {
     /// it might narrow what is announced.
     pub(super) fn read<T>(
         object: &Object,
-        translate: impl FnOnce(&mut Self) -> Result<T, String>,
-    ) -> Result<(T, Vec<String>), String> {
+        translate: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<(T, Vec<String>)> {
         let fields = object.content.as_object().cloned().unwrap_or_default();
         let mut spec = Self { fields, warnings: Vec::new() };
         let result = translate(&mut spec)?;
 
         let unset = [json!(null), json!(false), json!(""), json!([]), json!({})];
         match spec.fields.iter().find(|(_, value)| !unset.contains(value)) {
-            Some((field, _)) => Err(format!("the field {} is not supported", quote(field))),
+            Some((field, _)) => bail!("the field {} is not supported", quote(field)),
             None => Ok((result, spec.warnings)),
         }
     }
 
     /// Removes a field from the `spec` and parses it. A missing, null or empty one gives the
     /// default.
-    fn take<T: DeserializeOwned + Default>(&mut self, field: &str) -> Result<T, String> {
+    fn take<T: DeserializeOwned + Default>(&mut self, field: &str) -> Result<T> {
         match self.fields.remove(field).filter(|value| !value.is_null() && value != "") {
-            Some(value) => T::deserialize(value).map_err(|error| format!("{field}: {error}")),
+            Some(value) => T::deserialize(value).map_err(|error| anyhow!("{field}: {error}")),
             None => Ok(T::default()),
         }
     }
 
     /// Takes a number, for which zero means unset.
-    fn take_nonzero(&mut self, field: &str) -> Result<Option<u32>, String> {
+    fn take_nonzero(&mut self, field: &str) -> Result<Option<u32>> {
         let number = self.take(field)?;
         Ok((number > 0).then_some(number))
     }
 
-    fn take_selector(&mut self, field: &str) -> Result<Selector, String> {
-        Selector::from_api(field, self.take(field)?)
+    fn take_selector(&mut self, field: &str) -> Result<Selector> {
+        Selector::from_api(field, self.take(field)?).map_err(Error::msg)
     }
 
     /// Removes a field, and warns if it was set. `effect` says what happens instead. Returns
@@ -84,14 +85,10 @@ struct ServiceAllocation {
 }
 
 /// Translates an `IPAddressPool`.
-pub(super) fn pool(
-    spec: &mut Spec,
-    labels: &BTreeMap<String, String>,
-) -> Result<NamedPool, String> {
-    let mut ranges = Pool::read_each(&spec.take::<Vec<String>>("addresses")?)?;
-    if ranges.is_empty() {
-        return Err("addresses is empty".into());
-    }
+pub(super) fn pool(spec: &mut Spec, labels: &BTreeMap<String, String>) -> Result<NamedPool> {
+    let addresses: Vec<String> = spec.take("addresses")?;
+    let mut ranges = Pool::read_each(&addresses).map_err(Error::msg)?;
+    ensure!(!ranges.is_empty(), "addresses is empty");
 
     // MetalLB's "buggy IPs" are the addresses that look like a network or broadcast address.
     let avoids_ends: bool = spec.take("avoidBuggyIPs")?;
@@ -101,7 +98,7 @@ pub(super) fn pool(
 
     let allocation: ServiceAllocation = spec.take("serviceAllocation")?;
     let node_ports = match spec.take::<Option<Value>>(NODE_PORTS)? {
-        Some(value) => native::ports(&value).map_err(|error| format!("{NODE_PORTS}: {error}"))?,
+        Some(value) => native::ports(&value).map_err(|error| anyhow!("{NODE_PORTS}: {error}"))?,
         None => BTreeSet::new(),
     };
 
@@ -111,12 +108,14 @@ pub(super) fn pool(
         ranges,
         auto_assign: spec.take::<Option<bool>>("autoAssign")?.unwrap_or(true),
         priority: (allocation.priority > 0).then_some(allocation.priority),
-        services: Selector::from_api("serviceSelectors", allocation.service_selectors)?,
+        services: Selector::from_api("serviceSelectors", allocation.service_selectors)
+            .map_err(Error::msg)?,
         namespaces: allocation.namespaces,
         namespace_selector: Selector::from_api(
             "namespaceSelectors",
             allocation.namespace_selectors,
-        )?,
+        )
+        .map_err(Error::msg)?,
         labels: labels.clone(),
         advertisements: Vec::new(),
     })

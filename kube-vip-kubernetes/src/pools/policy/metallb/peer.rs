@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
+use anyhow::{Context, Result, bail, ensure};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::SecretReference;
 use serde::{Deserialize, Serialize};
@@ -63,7 +64,7 @@ pub(in super::super) fn peer(
     spec: &mut Spec,
     listings: &Listings,
     profiles: &BTreeMap<&str, BfdTimers>,
-) -> Result<BgpPeer, String> {
+) -> Result<BgpPeer> {
     let (local_as, remote_as) = take_as_numbers(spec)?;
     let (hold_seconds, keepalive_seconds) = take_timers(spec)?;
 
@@ -94,14 +95,15 @@ pub(in super::super) fn peer(
     };
 
     let has_interface = !peer.interface.is_empty();
-    if peer.address.is_some() == has_interface {
-        return Err("exactly one of peerAddress and interface must be set".into());
-    }
+    ensure!(
+        peer.address.is_some() != has_interface,
+        "exactly one of peerAddress and interface must be set"
+    );
     Ok(peer)
 }
 
 /// Takes `ebgpMultiHop`, and reports and removes the BFD profile of a multihop session.
-fn take_multihop(spec: &mut Spec) -> Result<bool, String> {
+fn take_multihop(spec: &mut Spec) -> Result<bool> {
     let multihop = spec.take("ebgpMultiHop")?;
     if multihop {
         let effect = "only the hold timer watches this multihop session; lower holdTime, and remove the field";
@@ -112,7 +114,7 @@ fn take_multihop(spec: &mut Spec) -> Result<bool, String> {
 
 /// Removes the fields of a `BGPPeer` that kube-vip does not apply. These are `connectTime`, and `enableGracefulRestart`
 /// if any `L2Advertisement` exists. Each of the two adds a warning.
-fn remove_unsupported(spec: &mut Spec, listings: &Listings) -> Result<(), String> {
+fn remove_unsupported(spec: &mut Spec, listings: &Listings) -> Result<()> {
     if listings.has_any(Kind::L2Advertisement) {
         // With graceful restart, a router would keep the route of an address that has moved to another node.
         let effect =
@@ -129,7 +131,7 @@ fn remove_unsupported(spec: &mut Spec, listings: &Listings) -> Result<(), String
     Ok(())
 }
 
-fn take_port(spec: &mut Spec) -> Result<u16, String> {
+fn take_port(spec: &mut Spec) -> Result<u16> {
     let port = spec.take("peerPort")?;
     Ok(if port == 0 { kube_vip_bgp::PORT } else { port })
 }
@@ -139,19 +141,19 @@ fn take_port(spec: &mut Spec) -> Result<u16, String> {
 fn take_bfd_timers(
     spec: &mut Spec,
     profiles: &BTreeMap<&str, BfdTimers>,
-) -> Result<Option<BfdTimers>, String> {
+) -> Result<Option<BfdTimers>> {
     let Some(name) = spec.take::<Option<String>>("bfdProfile")? else { return Ok(None) };
     match profiles.get(name.as_str()) {
         Some(timers) => Ok(Some(*timers)),
-        None => Err(format!("bfdProfile: there is no valid BFDProfile {}", quote(&name))),
+        None => bail!("bfdProfile: there is no valid BFDProfile {}", quote(&name)),
     }
 }
 
 /// Takes the local and the remote AS number. The remote one is `None` for any external AS.
-fn take_as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
+fn take_as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>)> {
     let local_asn = spec.take_nonzero("localASN")?;
     let my_asn = spec.take_nonzero("myASN")?;
-    let local = local_asn.or(my_asn).ok_or("myASN is missing")?;
+    let local = local_asn.or(my_asn).context("myASN is missing")?;
 
     let remote = spec.take_nonzero("peerASN")?;
     let dynamic: String = spec.take("dynamicASN")?;
@@ -159,13 +161,13 @@ fn take_as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
         (Some(remote), "") => Ok((local, Some(remote))),
         (None, "external") => Ok((local, None)),
         (None, "internal") => Ok((local, Some(local))),
-        _ => Err("exactly one of peerASN and dynamicASN (internal or external) must be set".into()),
+        _ => bail!("exactly one of peerASN and dynamicASN (internal or external) must be set"),
     }
 }
 
 /// Takes the hold and keepalive times in seconds. An unset hold time is three times the keepalive time, or the default
 /// if both are unset. A returned keepalive of zero stands for a third of the hold time.
-fn take_timers(spec: &mut Spec) -> Result<(u16, u16), String> {
+fn take_timers(spec: &mut Spec) -> Result<(u16, u16)> {
     let hold = take_seconds(spec, "holdTime")?;
     let keepalive = take_seconds(spec, "keepaliveTime")?;
 
@@ -174,33 +176,29 @@ fn take_timers(spec: &mut Spec) -> Result<(u16, u16), String> {
         (0, 0) => Ok((DEFAULT_HOLD_SECONDS, 0)),
         (0, keepalive) => Ok((keepalive.saturating_mul(3), keepalive)),
         (hold, keepalive) if hold >= keepalive.max(MIN_HOLD_SECONDS) => Ok((hold, keepalive)),
-        _ => {
-            Err("holdTime must be at least 3 s (RFC 4271 §4.2), and at least keepaliveTime".into())
-        }
+        _ => bail!("holdTime must be at least 3 s (RFC 4271 §4.2), and at least keepaliveTime"),
     }
 }
 
 /// Takes a duration. It is zero if unset.
-fn take_seconds(spec: &mut Spec, field: &str) -> Result<u16, String> {
+fn take_seconds(spec: &mut Spec, field: &str) -> Result<u16> {
     let Some(duration) = spec.take::<Option<kube::core::Duration>>(field)? else { return Ok(0) };
     match u16::try_from(std::time::Duration::from(duration).as_secs()) {
         Ok(seconds) if !duration.is_negative() => Ok(seconds),
-        _ => Err(format!("{field} must be from 0 to 65535 s")),
+        _ => bail!("{field} must be from 0 to 65535 s"),
     }
 }
 
 /// Takes the peer's TCP MD5 password, from the field `password` or the Secret in `passwordSecret`.
 /// Empty if neither is set.
-fn take_password(spec: &mut Spec, listings: &Listings) -> Result<Vec<u8>, String> {
+fn take_password(spec: &mut Spec, listings: &Listings) -> Result<Vec<u8>> {
     let inline: String = spec.take("password")?;
     let secret =
         spec.take::<SecretReference>("passwordSecret")?.name.filter(|name| !name.is_empty());
     let password = match secret {
         None => inline.into_bytes(),
-        Some(_) if !inline.is_empty() => {
-            return Err("both password and passwordSecret are set".into());
-        }
-        Some(name) => secret_password(listings, &name).ok_or_else(|| {
+        Some(_) if !inline.is_empty() => bail!("both password and passwordSecret are set"),
+        Some(name) => secret_password(listings, &name).with_context(|| {
             format!(
                 "passwordSecret: found no basic-auth Secret {} with the key password",
                 quote(&name)
@@ -208,9 +206,10 @@ fn take_password(spec: &mut Spec, listings: &Listings) -> Result<Vec<u8>, String
         })?,
     };
 
-    if password.len() > MAX_PASSWORD_BYTES {
-        return Err(format!("the password is longer than {MAX_PASSWORD_BYTES} bytes"));
-    }
+    ensure!(
+        password.len() <= MAX_PASSWORD_BYTES,
+        "the password is longer than {MAX_PASSWORD_BYTES} bytes"
+    );
     Ok(password)
 }
 
@@ -221,7 +220,7 @@ fn secret_password(listings: &Listings, name: &str) -> Option<Vec<u8>> {
 }
 
 /// Translates a `BFDProfile` to its receive interval, transmit interval and multiplier.
-pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers, String> {
+pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers> {
     spec.take_unsupported("echoMode", "only control packets detect failures; remove the field");
     spec.take_unsupported("passiveMode", "nodes start BFD sessions too; remove the field");
 
@@ -233,17 +232,13 @@ pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers, String
     let receive = take_bfd_interval(spec, "receiveInterval");
     let transmit = take_bfd_interval(spec, "transmitInterval");
     let multiplier = spec.take::<Option<u8>>("detectMultiplier")?.unwrap_or(DEFAULT_BFD_MULTIPLIER);
-    if multiplier < 2 {
-        return Err("detectMultiplier must be from 2 to 255".into());
-    }
+    ensure!(multiplier >= 2, "detectMultiplier must be from 2 to 255");
     Ok((receive?, transmit?, multiplier))
 }
 
 /// Takes a BFD interval in milliseconds, with MetalLB's default and limits.
-fn take_bfd_interval(spec: &mut Spec, field: &str) -> Result<u32, String> {
+fn take_bfd_interval(spec: &mut Spec, field: &str) -> Result<u32> {
     let interval = spec.take::<Option<u32>>(field)?.unwrap_or(DEFAULT_BFD_INTERVAL_MS);
-    if !(10..=60_000).contains(&interval) {
-        return Err(format!("{field} must be from 10 to 60000 ms"));
-    }
+    ensure!((10..=60_000).contains(&interval), "{field} must be from 10 to 60000 ms");
     Ok(interval)
 }
