@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use anyhow::bail;
 use kube_vip_types::Installation;
 
 use super::file::File;
@@ -152,7 +153,7 @@ fn read_flag(setting: &Setting, flags: &Words) -> Option<(String, Origin)> {
 
 /// Validates the text of a setting of this `kind`, and returns it in its normal form, such as `true` for `T`. The error
 /// is a message for the user.
-fn normalise(kind: Kind, text: &str) -> Result<String, String> {
+fn normalise(kind: Kind, text: &str) -> anyhow::Result<String> {
     let text = text.trim();
     let shown = quote(text);
 
@@ -161,28 +162,28 @@ fn normalise(kind: Kind, text: &str) -> Result<String, String> {
         Kind::List => Ok(words::list(text).collect::<Vec<_>>().join(",")),
         Kind::Bool => match words::boolean(text) {
             Some(value) => Ok(value.to_string()),
-            None => Err(format!("{shown} is invalid: expected true or false")),
+            None => bail!("{shown} is invalid: expected true or false"),
         },
         Kind::Number(min, max) => match text.parse::<i64>() {
             Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
-            _ => Err(format!("{shown} is invalid: expected {}", describe_integer_range(min, max))),
+            _ => bail!("{shown} is invalid: expected {}", describe_integer_range(min, max)),
         },
         Kind::Word(choices) => {
             match choices.iter().find(|choice| choice.eq_ignore_ascii_case(text)) {
                 Some(choice) => Ok((*choice).to_owned()),
-                None => Err(format!("{shown} is invalid: expected one of {}", choices.join(", "))),
+                None => bail!("{shown} is invalid: expected one of {}", choices.join(", ")),
             }
         }
         Kind::Duration => match words::milliseconds(text) {
             Some(_) => Ok(text.to_owned()),
-            None => Err(format!("{shown} is invalid: expected a duration, e.g. 300ms or 1.5s")),
+            None => bail!("{shown} is invalid: expected a duration, e.g. 300ms or 1.5s"),
         },
         Kind::Object if text.is_empty() => Ok(String::new()),
         Kind::Object => match serde_json::from_str::<BTreeMap<String, String>>(text) {
             Ok(_) => Ok(text.to_owned()),
-            Err(error) => Err(format!(
+            Err(error) => bail!(
                 "{shown} is invalid: expected a JSON string map, like {{\"team\": \"network\"}}: {error}"
-            )),
+            ),
         },
     }
 }
@@ -304,8 +305,8 @@ impl Settings {
     fn validate_and_add(&mut self, mut value: Value) {
         match normalise(value.setting.kind, &value.text) {
             Ok(text) => value.text = text,
-            Err(message) => {
-                self.problems.push(Problem { place: value.place(), message });
+            Err(error) => {
+                self.problems.push(Problem { place: value.place(), message: error.to_string() });
                 value.text = value.setting.default.to_owned();
             }
         }

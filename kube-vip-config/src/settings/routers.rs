@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail, ensure};
 use kube_vip_bgp::Community;
 use kube_vip_bgp::bfd::Timers;
 
@@ -38,7 +39,7 @@ pub struct OtherFamily {
 impl OtherFamily {
     /// Applies one of the settings that choose the BGP next hop for the IP family that a session does not use. `key` is
     /// `mpbgp_ipv4`, `mpbgp_ipv6` or else `mpbgp_nexthop`. Empty `text` changes nothing.
-    pub(super) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
+    pub(super) fn set(&mut self, key: &str, text: &str) -> anyhow::Result<()> {
         if text.is_empty() {
             return Ok(());
         }
@@ -64,14 +65,11 @@ impl OtherFamily {
 }
 
 /// Parses `mpbgp_nexthop` into whether the next hops are configured, rather than taken from the session's interface.
-fn is_fixed_next_hop(text: &str) -> Result<bool, String> {
+fn is_fixed_next_hop(text: &str) -> anyhow::Result<bool> {
     match text.to_ascii_lowercase().as_str() {
         "fixed" => Ok(true),
         "auto_sourceip" | "auto_sourceif" => Ok(false),
-        _ => Err(format!(
-            "{} is invalid: expected fixed, auto_sourceip or auto_sourceif",
-            quote(text)
-        )),
+        _ => bail!("{} is invalid: expected fixed, auto_sourceip or auto_sourceif", quote(text)),
     }
 }
 
@@ -114,18 +112,18 @@ fn is_duplicate(router: &Router, earlier: &[Router]) -> bool {
 ///
 /// `next_hops` has the default next hops for the IP family that the session does not use. The options may override
 /// them.
-fn parse_router(entry: &str, mut next_hops: OtherFamily) -> Result<Router, String> {
+fn parse_router(entry: &str, mut next_hops: OtherFamily) -> anyhow::Result<Router> {
     let (address, rest) = split_address(entry)?;
     let fields = Fields::split(rest);
 
     let remote_as = parse_remote_as(fields.remote_as, &address)?;
     let mut router = Router::new(address, remote_as);
-    router.password = Password::new(fields.password.as_bytes())?;
+    router.password = Password::new(fields.password.as_bytes()).map_err(anyhow::Error::msg)?;
     if !fields.multihop.trim().is_empty() {
         router.ttl = multihop_ttl(fields.multihop)?;
     }
     if !fields.port.trim().is_empty() {
-        let port = parse_in_range(fields.port, 1, 65535).map_err(|why| format!("PORT: {why}"))?;
+        let port = parse_in_range(fields.port, 1, 65535).map_err(|why| anyhow!("PORT: {why}"))?;
         router.port = port as u16;
     }
 
@@ -136,9 +134,9 @@ fn parse_router(entry: &str, mut next_hops: OtherFamily) -> Result<Router, Strin
         }
     }
 
-    router.bfd = parse_bfd(fields.bfd).map_err(|why| format!("BFD: {why}"))?;
+    router.bfd = parse_bfd(fields.bfd).map_err(|why| anyhow!("BFD: {why}"))?;
     if router.passive && matches!(router.address, RouterAddress::Unnumbered(_)) {
-        return Err("passive: not supported for unnumbered peers".to_owned());
+        bail!("passive: not supported for unnumbered peers");
     }
     Ok(next_hops.apply(router))
 }
@@ -177,23 +175,18 @@ impl<'a> Fields<'a> {
 
 /// Parses a BGP peer's AS number. An unnumbered peer may leave it empty or 0; the result is then `None`, which accepts
 /// any AS.
-fn parse_remote_as(text: &str, address: &RouterAddress) -> Result<Option<u32>, String> {
+fn parse_remote_as(text: &str, address: &RouterAddress) -> anyhow::Result<Option<u32>> {
     match (text.trim(), address) {
         ("" | "0", RouterAddress::Unnumbered(_)) => Ok(None),
-        ("", RouterAddress::Numbered(_)) => {
-            Err(format!("the AS is missing; expected {PEER_SYNTAX}"))
-        }
-        (asn, _) => {
-            let as_number = system(asn);
-            as_number.map(Some).map_err(|why| format!("AS: {why}"))
-        }
+        ("", RouterAddress::Numbered(_)) => bail!("the AS is missing; expected {PEER_SYNTAX}"),
+        (asn, _) => system(asn).map(Some).map_err(|why| anyhow!("AS: {why}")),
     }
 }
 
 /// Parses the MULTIHOP field into the TTL that it asks for.
-fn multihop_ttl(text: &str) -> Result<Option<u8>, String> {
+fn multihop_ttl(text: &str) -> anyhow::Result<Option<u8>> {
     let why = "MULTIHOP is invalid: expected true or false; a password cannot contain a colon";
-    let is_multihop = words::boolean(text.trim()).ok_or(why)?;
+    let is_multihop = words::boolean(text.trim()).context(why)?;
     Ok(is_multihop.then_some(Router::MULTIHOP_TTL))
 }
 
@@ -220,18 +213,18 @@ fn split_bfd(text: &str) -> (&str, &str) {
 
 /// Parses the address at the start of a BGP peer's entry, and returns it with the remaining colon-separated fields. The
 /// address is `[IPV6]`, `unnumbered:INTERFACE` or `IPV4`.
-fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
+fn split_address(entry: &str) -> anyhow::Result<(RouterAddress, &str)> {
     if let Some(bracketed) = entry.strip_prefix('[') {
-        let (address, rest) = bracketed.split_once(']').ok_or("the address has no closing ]")?;
-        let address = RouterAddress::Numbered(router_address(address)?);
-        return Ok((address, rest.strip_prefix(':').unwrap_or(rest)));
+        let (address, rest) = bracketed.split_once(']').context("the address has no closing ]")?;
+        let address = router_address(address).map_err(anyhow::Error::msg)?;
+        return Ok((RouterAddress::Numbered(address), rest.strip_prefix(':').unwrap_or(rest)));
     }
 
     let (first_field, rest) = entry.split_once(':').unwrap_or((entry, ""));
     if first_field.trim().eq_ignore_ascii_case("unnumbered") {
         let (interface, rest) = rest.split_once(':').unwrap_or((rest, ""));
         return match interface.trim() {
-            "" => Err("the interface is missing; use e.g. unnumbered:eth1".to_owned()),
+            "" => bail!("the interface is missing; use e.g. unnumbered:eth1"),
             name => Ok((RouterAddress::Unnumbered(name.to_owned()), rest)),
         };
     }
@@ -240,15 +233,19 @@ fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
     let is_start_of_ipv6 =
         first_field.len() <= 4 && first_field.chars().all(|c| c.is_ascii_hexdigit());
     if is_start_of_ipv6 && rest.contains(':') {
-        return Err("an IPv6 address needs brackets, like [fd00::1]:65000".to_owned());
+        bail!("an IPv6 address needs brackets, like [fd00::1]:65000");
     }
-    Ok((RouterAddress::Numbered(router_address(first_field)?), rest))
+
+    let address = router_address(first_field).map_err(anyhow::Error::msg)?;
+    Ok((RouterAddress::Numbered(address), rest))
 }
 
 /// Parses a BGP peer's IP address, with or without brackets. It must be unicast, and not IPv6 link-local.
 pub fn router_address(text: &str) -> Result<IpAddr, String> {
     let without_brackets = text.trim().trim_matches(['[', ']']);
-    let address = parse::<IpAddr>(without_brackets, "an IP address")?.to_canonical();
+    let address = parse::<IpAddr>(without_brackets, "an IP address")
+        .map_err(|error| error.to_string())?
+        .to_canonical();
 
     if address.is_unspecified() || address.is_multicast() {
         return Err(format!("{address} is invalid: expected a unicast address"));
@@ -261,7 +258,7 @@ pub fn router_address(text: &str) -> Result<IpAddr, String> {
 
 /// Parses a non-zero autonomous system (AS) number.
 pub fn system(text: &str) -> Result<u32, String> {
-    parse_in_range(text, 1, u32::MAX)
+    parse_in_range(text, 1, u32::MAX).map_err(|error| error.to_string())
 }
 
 /// Applies one `key=value` option of a BGP peer to `router`, or to its `next_hops`. An unknown key is an error, with a
@@ -270,7 +267,7 @@ fn set_option(
     router: &mut Router,
     next_hops: &mut OtherFamily,
     option: &str,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let (key_as_written, value) = option.split_once('=').unwrap_or((option, ""));
     let key = key_as_written.trim().to_ascii_lowercase();
     if !OPTIONS.contains(&key.as_str()) {
@@ -278,10 +275,10 @@ fn set_option(
             Some(meant) => format!("did you mean {meant}?"),
             None => format!("expected one of {}", OPTIONS.join(", ")),
         };
-        return Err(format!("unknown option {}; {hint}", quote(key_as_written.trim())));
+        bail!("unknown option {}; {hint}", quote(key_as_written.trim()));
     }
 
-    set_known_option(router, next_hops, &key, value.trim()).map_err(|why| format!("{key}: {why}"))
+    set_known_option(router, next_hops, &key, value.trim()).map_err(|why| anyhow!("{key}: {why}"))
 }
 
 /// Applies the BGP peer option `key`, which must be one of [`OPTIONS`]. The `mpbgp_` options go to `next_hops`.
@@ -290,9 +287,11 @@ fn set_known_option(
     next_hops: &mut OtherFamily,
     key: &str,
     text: &str,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     match key {
-        "communities" => router.attributes.communities = Community::list(text)?,
+        "communities" => {
+            router.attributes.communities = Community::list(text).map_err(anyhow::Error::msg)?;
+        }
         "local_pref" => router.attributes.local_pref = Some(parse_in_range(text, 0, u32::MAX)?),
         "med" => router.attributes.med = Some(parse_in_range(text, 0, u32::MAX)?),
         "nodes" => {
@@ -307,7 +306,7 @@ fn set_known_option(
 }
 
 /// Parses one term of a label selector: `key`, `!key`, `key=value`, `key==value` or `key!=value`.
-fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
+fn parse_label_term(text: &str) -> anyhow::Result<LabelTerm> {
     let term = match text.split_once('=') {
         // Splitting at the first `=` leaves the `!` of `!=` with the key, and the second `=` of `==` with the value.
         Some((key, value)) => LabelTerm {
@@ -325,28 +324,22 @@ fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
     let is_valid_key = !term.key.is_empty() && term.key.chars().all(is_allowed);
     let is_valid_value = term.value.as_ref().is_none_or(|value| value.chars().all(is_allowed));
-    if !is_valid_key || !is_valid_value {
-        return Err(format!(
-            "{} is invalid: expected key, !key, key=value or key!=value",
-            quote(text)
-        ));
-    }
+    ensure!(
+        is_valid_key && is_valid_value,
+        "{} is invalid: expected key, !key, key=value or key!=value",
+        quote(text)
+    );
     Ok(term)
 }
 
 /// Parses a BGP peer's BFD field: `ENABLE`, or `ENABLE;RECEIVE;TRANSMIT;MULTIPLIER` with intervals in milliseconds.
 /// Returns `None` if BFD is not enabled. An empty timer keeps its default.
-fn parse_bfd(text: &str) -> Result<Option<Timers>, String> {
+fn parse_bfd(text: &str) -> anyhow::Result<Option<Timers>> {
     let fields: Vec<&str> = text.split(';').map(str::trim).collect();
     let (enable, receive, transmit, multiplier) = match fields[..] {
         [enable] => (enable, "", "", ""),
         [enable, receive, transmit, multiplier] => (enable, receive, transmit, multiplier),
-        _ => {
-            return Err(format!(
-                "{} is invalid: expected four fields, like true;300;300;3",
-                quote(text)
-            ));
-        }
+        _ => bail!("{} is invalid: expected four fields, like true;300;300;3", quote(text)),
     };
 
     if enable.is_empty() || !parse_boolean(enable)? {
@@ -362,31 +355,31 @@ fn parse_bfd(text: &str) -> Result<Option<Timers>, String> {
     }
     if !multiplier.is_empty() {
         timers.multiplier =
-            parse_in_range(multiplier, 1, 255).map_err(|why| format!("multiplier: {why}"))? as u8;
+            parse_in_range(multiplier, 1, 255).map_err(|why| anyhow!("multiplier: {why}"))? as u8;
     }
     Ok(Some(timers))
 }
 
-fn bfd_interval(name: &str, text: &str) -> Result<Duration, String> {
+fn bfd_interval(name: &str, text: &str) -> anyhow::Result<Duration> {
     let milliseconds =
-        parse_in_range(text, 10, 60_000).map_err(|why| format!("{name} interval: {why}"))?;
+        parse_in_range(text, 10, 60_000).map_err(|why| anyhow!("{name} interval: {why}"))?;
     Ok(Duration::from_millis(milliseconds.into()))
 }
 
-fn parse_boolean(text: &str) -> Result<bool, String> {
+fn parse_boolean(text: &str) -> anyhow::Result<bool> {
     words::boolean(text)
-        .ok_or_else(|| format!("{} is invalid: expected true or false", quote(text)))
+        .with_context(|| format!("{} is invalid: expected true or false", quote(text)))
 }
 
-fn parse_in_range(text: &str, min: u32, max: u32) -> Result<u32, String> {
+fn parse_in_range(text: &str, min: u32, max: u32) -> anyhow::Result<u32> {
     let number = text.trim().parse().ok().filter(|number| (min..=max).contains(number));
-    number.ok_or_else(|| {
+    number.with_context(|| {
         format!("{} is invalid: expected an integer from {min} to {max}", quote(text))
     })
 }
 
-pub(super) fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, String> {
-    text.trim().parse().map_err(|_| format!("{} is invalid: expected {what}", quote(text)))
+pub(super) fn parse<T: FromStr>(text: &str, what: &str) -> anyhow::Result<T> {
+    text.trim().parse().map_err(|_| anyhow!("{} is invalid: expected {what}", quote(text)))
 }
 
 #[cfg(test)]

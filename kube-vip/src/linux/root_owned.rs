@@ -4,15 +4,17 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{self, Path, PathBuf};
 
+use anyhow::{Context as _, anyhow, bail, ensure};
+
 /// The search path for commands.
 pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Finds a program that only root can change.
-pub(crate) fn program(name: &str) -> Result<PathBuf, String> {
+pub(crate) fn program(name: &str) -> anyhow::Result<PathBuf> {
     let mut candidates = PATH.split(':').map(|directory| Path::new(directory).join(name));
-    let Some(path) = candidates.find(|path| is_executable(path)) else {
-        return Err(format!("{name} does not exist or is not executable"));
-    };
+    let path = candidates
+        .find(|path| is_executable(path))
+        .with_context(|| format!("{name} does not exist or is not executable"))?;
 
     check(&path)?;
     Ok(path)
@@ -24,8 +26,8 @@ fn is_executable(path: &Path) -> bool {
 
 /// Checks that only root can change the file at `path`: it, and every directory and symbolic link on the way to it,
 /// must be owned by root and not be writable by others. The error names a remedy.
-pub(crate) fn check(path: &Path) -> Result<(), String> {
-    let failed = |error| format!("failed to inspect {}: {error}", path.display());
+pub(crate) fn check(path: &Path) -> anyhow::Result<()> {
+    let failed = |error| anyhow!("failed to inspect {}: {error}", path.display());
 
     // This fails on a loop of symbolic links, which would make the recursion below endless.
     fs::metadata(path).map_err(failed)?;
@@ -36,16 +38,14 @@ pub(crate) fn check(path: &Path) -> Result<(), String> {
     for ancestor in ancestors.into_iter().rev() {
         let metadata = fs::symlink_metadata(ancestor).map_err(failed)?;
         let shown = ancestor.display();
-        if metadata.uid() != 0 {
-            return Err(format!("{shown} is not owned by root; run `chown root {shown}`"));
-        }
+        ensure!(metadata.uid() == 0, "{shown} is not owned by root; run `chown root {shown}`");
 
         if metadata.is_symlink() {
             // A relative target starts at the link's directory.
             let target = fs::read_link(ancestor).map_err(failed)?;
             check(&ancestor.with_file_name(target))?;
         } else if can_be_changed_by_others(&metadata) {
-            return Err(format!("{shown} is writable by other users; run `chmod go-w {shown}`"));
+            bail!("{shown} is writable by other users; run `chmod go-w {shown}`");
         }
     }
     Ok(())

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use anyhow::{anyhow, ensure};
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
@@ -36,12 +37,12 @@ impl Settings {
     }
 
     /// Returns the TLS client configuration. It is cached, and rebuilt when the CA file's modification time changes.
-    pub(crate) fn get(&mut self) -> Result<Arc<ClientConfig>, String> {
+    pub(crate) fn get(&mut self) -> anyhow::Result<Arc<ClientConfig>> {
         let modified = match &self.trust {
             Trust::Anybody => None,
             Trust::CaFile(path) => {
                 let metadata = std::fs::metadata(path);
-                let metadata = metadata.map_err(|error| format!("{}: {error}", path.display()))?;
+                let metadata = metadata.map_err(|error| anyhow!("{}: {error}", path.display()))?;
                 metadata.modified().ok()
             }
         };
@@ -59,7 +60,7 @@ impl Settings {
 
 /// Builds a TLS client configuration that verifies servers against a CA file, or not at all, as `trust` says. Without
 /// `verifies_name`, a certificate from the CA is accepted for any host name.
-fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, String> {
+fn build_config(trust: &Trust, verifies_name: bool) -> anyhow::Result<ClientConfig> {
     #[expect(deprecated, reason = "the post-quantum provider needs aws-lc, a large C library")]
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
@@ -70,9 +71,8 @@ fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, Stri
         }
     };
 
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
+    let config =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config =
         config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     // A resumed session would skip certificate verification.
@@ -84,32 +84,30 @@ fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, Stri
 fn ca_file_verifier(
     path: &Path,
     provider: Arc<CryptoProvider>,
-) -> Result<Arc<WebPkiServerVerifier>, String> {
+) -> anyhow::Result<Arc<WebPkiServerVerifier>> {
     let roots = Arc::new(read_roots(path)?);
     WebPkiServerVerifier::builder_with_provider(roots, provider)
         .build()
-        .map_err(|error| format!("{}: {error}", path.display()))
+        .map_err(|error| anyhow!("{}: {error}", path.display()))
 }
 
 /// Checks that a CA file is readable and contains a certificate.
-pub(crate) fn check_ca_file(path: &Path) -> Result<(), String> {
+pub(crate) fn check_ca_file(path: &Path) -> anyhow::Result<()> {
     read_roots(path).map(drop)
 }
 
 /// The certificates in a PEM file.
-fn read_roots(path: &Path) -> Result<RootCertStore, String> {
+fn read_roots(path: &Path) -> anyhow::Result<RootCertStore> {
     let shown = path.display();
-    let bytes = std::fs::read(path).map_err(|error| format!("{shown}: {error}"))?;
+    let bytes = std::fs::read(path).map_err(|error| anyhow!("{shown}: {error}"))?;
 
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&bytes) {
-        let certificate = certificate.map_err(|error| format!("{shown}: {error}"))?;
-        roots.add(certificate).map_err(|error| format!("{shown}: {error}"))?;
+        let certificate = certificate.map_err(|error| anyhow!("{shown}: {error}"))?;
+        roots.add(certificate).map_err(|error| anyhow!("{shown}: {error}"))?;
     }
 
-    if roots.is_empty() {
-        return Err(format!("{shown}: no certificate found"));
-    }
+    ensure!(!roots.is_empty(), "{shown}: no certificate found");
     Ok(roots)
 }
 

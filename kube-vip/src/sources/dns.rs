@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::bail;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
@@ -160,7 +161,8 @@ async fn poll_name(
             history.record(addresses, Instant::now());
         }
 
-        let new = Resolution { addresses: history.addresses(), trouble: answer.err() };
+        let trouble = answer.err().map(|error| error.to_string());
+        let new = Resolution { addresses: history.addresses(), trouble };
         names.send_if_modified(|names| match names.get_mut(&name) {
             Some(current) if *current != new => {
                 log_change(&name, current, &new);
@@ -184,15 +186,15 @@ async fn acquire_all(semaphores: &[Arc<Semaphore>]) -> Option<Vec<SemaphorePermi
 }
 
 /// Resolves `name`, and lets `mode` choose among those of its addresses that can be VIPs. Fails if it chooses none.
-async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
-    let found = nss::host_addresses(name).await.map_err(|error| error.to_string())?;
+async fn look_up(name: &str, mode: DnsMode) -> anyhow::Result<Vec<IpAddr>> {
+    let found = nss::host_addresses(name).await?;
     let found: BTreeSet<IpAddr> = found.into_iter().collect();
     let usable = found.iter().copied().filter(|address| unfit_as_vip(*address).is_none()).collect();
 
     let chosen = mode.choose(&usable);
     if chosen.is_empty() {
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-        return Err(format!("no usable address among {}", found.join(", ")));
+        bail!("no usable address among {}", found.join(", "));
     }
     Ok(chosen)
 }
@@ -316,7 +318,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_local_name_resolves_to_nothing() {
-        let error = look_up("localhost", DnsMode::First).await.unwrap_err();
+        let error = look_up("localhost", DnsMode::First).await.unwrap_err().to_string();
         assert!(error.contains("127.0.0.1"), "{error}");
     }
 }

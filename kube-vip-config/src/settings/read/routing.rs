@@ -1,5 +1,6 @@
 //! The settings of `--bgp` and `--table`.
 
+use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
@@ -73,8 +74,8 @@ impl Reader<'_> {
     fn read_next_hops(&mut self) -> OtherFamily {
         let mut next_hops = OtherFamily::default();
         for name in ["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"] {
-            if let Err(message) = next_hops.set(name, self.settings.text(name)) {
-                self.record_error(name, message);
+            if let Err(error) = next_hops.set(name, self.settings.text(name)) {
+                self.record_error(name, error.to_string());
             }
         }
         next_hops
@@ -161,15 +162,15 @@ impl Reader<'_> {
 
     /// Parses the setting `name` with `read`. Returns `None` if the setting is empty, or if it is invalid, which is
     /// recorded as an error.
-    fn parse_optional<T>(
+    fn parse_optional<T, E: Display>(
         &mut self,
         name: &str,
-        read: impl FnOnce(&str) -> Result<T, String>,
+        read: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
         match read(&self.non_empty_text(name)?) {
             Ok(value) => Some(value),
-            Err(message) => {
-                self.record_error(name, message);
+            Err(error) => {
+                self.record_error(name, error.to_string());
                 None
             }
         }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use anyhow::Context as _;
 use ipnet::IpNet;
 
 use crate::config::VipRoute;
@@ -36,7 +37,7 @@ pub fn plan(view: &View, desired: &Desired) -> (Vec<Route>, Vec<String>) {
         }
         match configured_route(view, route) {
             Ok(route) => routes.push(route),
-            Err(error) => errors.push(error),
+            Err(error) => errors.push(error.to_string()),
         }
     }
 
@@ -97,15 +98,13 @@ fn vips_needing_subnet_route<'a>(view: &'a View, desired: &Desired) -> Vec<&'a I
 
 /// Converts a route from the configuration into a kernel route, and fails if it names an interface that does not exist.
 /// A route that names neither an interface nor a gateway uses the VIP's interface.
-fn configured_route(view: &View, route: &VipRoute) -> Result<Route, String> {
+fn configured_route(view: &View, route: &VipRoute) -> anyhow::Result<Route> {
     let VipRoute { vip, destination, gateway, source, .. } = *route;
     let link = match &route.interface {
         Some(name) => {
-            let Some(link) = uplinks::find_link(view, name) else {
-                return Err(format!(
-                    "failed to add the route to {destination}: interface {name} does not exist"
-                ));
-            };
+            let link = uplinks::find_link(view, name).with_context(|| {
+                format!("failed to add the route to {destination}: interface {name} does not exist")
+            })?;
             Some(link)
         }
         None if gateway.is_none() => vips::main_link(view, &vip),

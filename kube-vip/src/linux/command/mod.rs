@@ -84,7 +84,8 @@ fn supervise(command: &Command, sender: oneshot::Sender<Result<ExitStatus, Comma
 /// Starts the command in a process group of its own, with a minimal environment and no standard streams. Fails unless
 /// the program passes the ownership check of [`root_owned::program`].
 fn spawn(command: &Command) -> Result<Child, CommandError> {
-    let program = root_owned::program(&command.program).map_err(CommandError::Failed)?;
+    let program = root_owned::program(&command.program)
+        .map_err(|error| CommandError::Failed(error.to_string()))?;
     process::Command::new(program)
         .args(&command.arguments)
         // The agent's environment may hold secrets.

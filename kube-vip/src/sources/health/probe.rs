@@ -129,7 +129,7 @@ impl Prober {
         let tls = match self.tls.as_mut().map(tls::Settings::get) {
             None => None,
             Some(Ok(config)) => Some(Tls::new(&self.check, config)),
-            Some(Err(error)) => return Outcome::CouldNotRun(error),
+            Some(Err(error)) => return Outcome::CouldNotRun(error.to_string()),
         };
 
         let started = Instant::now();

@@ -52,7 +52,7 @@ fn file_errors(group: &Group) -> Vec<String> {
     let mut errors = Vec::new();
     for command in group.commands() {
         if let Err(error) = root_owned::program(&command.program) {
-            errors.push(error);
+            errors.push(error.to_string());
         }
     }
 

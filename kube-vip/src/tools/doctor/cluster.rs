@@ -343,7 +343,7 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
     let server = SocketAddr::new(own_address, control_plane.port);
 
     // The handshake accepts any certificate, so that its names can be checked afterwards.
-    let tls_config = tls::Settings::new(Trust::Anybody).get().map_err(anyhow::Error::msg)?;
+    let tls_config = tls::Settings::new(Trust::Anybody).get()?;
     let connector = TlsConnector::from(tls_config);
 
     let mut names: Vec<String> = control_plane.vips.iter().map(ToString::to_string).collect();

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use anyhow::{bail, ensure};
 use ipnet::IpNet;
 use kube_vip_common::egress::{block, is_usable};
 use kube_vip_types::services::{Name, Service};
@@ -156,7 +157,7 @@ impl EgressPlan {
                 let rule =
                     Rule { name: name.clone(), service: Arc::clone(service), vip: *vip, internal };
                 if let Err(error) = self.add_rule(view, vips, pod, rule) {
-                    self.errors.insert(name.clone(), error);
+                    self.errors.insert(name.clone(), error.to_string());
                 }
             }
         }
@@ -172,7 +173,7 @@ impl EgressPlan {
         vips: &Vips,
         pod: &EgressPod,
         rule: Rule,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let vip = rule.vip;
         // The ports are requested first, so that they are claimed while the Pod still waits for its address.
         self.request_source_ports(vip);
@@ -181,7 +182,7 @@ impl EgressPlan {
         let Some((pod_address, neighbour_entry)) = same_family else { return Ok(()) };
 
         if let Some(cause) = relay::unreachable_reason(view, vips, &vip) {
-            return Err(format!("Pods do not connect from {vip}, because {cause}"));
+            bail!("Pods do not connect from {vip}, because {cause}");
         }
 
         // The Pod's UID and restart count together identify its network namespace, or sandbox.
@@ -211,18 +212,19 @@ impl EgressPlan {
         &self,
         vip: IpAddr,
         pod_address: &IpAddr,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let source_port_blocks = &self.nat.blocks[&vip];
-        if source_port_blocks.is_empty() {
-            return Err(format!(
-                "waiting for source ports of {vip}; if this lasts, run the Pods on fewer nodes"
-            ));
-        }
+        ensure!(
+            !source_port_blocks.is_empty(),
+            "waiting for source ports of {vip}; if this lasts, run the Pods on fewer nodes"
+        );
 
         let is_in_cluster = self.nat.cluster.iter().any(|network| network.contains(pod_address));
-        if !is_in_cluster {
-            return Err("Pods are outside the known Pod networks, so traffic between Pods is translated too; set egress_podcidr".to_owned());
-        }
+        ensure!(
+            is_in_cluster,
+            "Pods are outside the known Pod networks, so traffic between Pods is translated too; \
+             set egress_podcidr"
+        );
         Ok(())
     }
 }

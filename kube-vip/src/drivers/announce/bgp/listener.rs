@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -19,7 +20,7 @@ const FIRST_RETRY: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(2);
 
 /// An accepted connection, or the listener's error.
-pub(super) type AcceptResult = Result<TcpStream, String>;
+pub(super) type AcceptResult = anyhow::Result<TcpStream>;
 
 /// A passive session: the router opens the connection.
 pub(super) struct Passive {
@@ -81,7 +82,7 @@ fn report_listen_error(routers: &[Passive], error: &io::Error) {
     };
 
     for router in routers {
-        let _ = router.connection_sender.try_send(Err(format!("cannot listen: {error}{hint}")));
+        let _ = router.connection_sender.try_send(Err(anyhow!("cannot listen: {error}{hint}")));
     }
 }
 

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use futures_util::future::OptionFuture;
 use kube_vip_base::CowMap;
 use kube_vip_bgp::{
@@ -363,7 +364,7 @@ impl Task {
             };
             let outcome = match connected {
                 Ok(stream) => self.run_session(stream, &mut stop_request).await,
-                Err(error) => Outcome::ConnectionFailed(error),
+                Err(error) => Outcome::ConnectionFailed(error.to_string()),
             };
 
             let router_has_other_session =
@@ -447,11 +448,11 @@ impl Task {
     ///
     /// In a passive session, it waits for the router to connect. Otherwise it dials after `backoff`; an unnumbered
     /// router's address is first discovered on its interface.
-    async fn connect(&mut self, backoff: Duration) -> Result<TcpStream, String> {
+    async fn connect(&mut self, backoff: Duration) -> anyhow::Result<TcpStream> {
         if self.peering.router.passive {
             self.report_state(State::Active);
             let accepted = self.incoming_connections.recv().await;
-            return accepted.unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
+            return accepted.context("the BGP listener has stopped")?;
         }
 
         sleep(backoff).await;

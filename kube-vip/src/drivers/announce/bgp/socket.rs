@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use anyhow::bail;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -18,12 +19,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const NETWORK_CONTROL: u32 = 0xc0;
 
 /// Connects to a router. The error message includes likely causes.
-pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStream, String> {
-    let socket = prepare(peering, remote).map_err(|error| error.to_string())?;
+pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> anyhow::Result<TcpStream> {
+    let socket = prepare(peering, remote)?;
     let connecting = TcpSocket::from_std_stream(socket.into()).connect(remote);
     match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) => Err(format!("cannot connect to {remote}: {error}")),
+        Ok(Err(error)) => bail!("cannot connect to {remote}: {error}"),
         Err(_elapsed) => {
             // A password mismatch shows as a timeout too, because a segment with a wrong, missing or unexpected TCP MD5
             // signature is dropped silently (RFC 2385 §2).
@@ -31,10 +32,10 @@ pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStr
                 Some(_) => "the password is wrong",
                 None => "it requires a password",
             };
-            Err(format!(
+            bail!(
                 "timeout connecting to {remote}: it is down or filtered, more than a hop \
                  away, or {password_hint}"
-            ))
+            )
         }
     }
 }

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
+use anyhow::bail;
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
@@ -24,16 +25,16 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// The interface is missing or has no IPv6, or no router replies.
-pub(super) async fn find(interface: &str, port: u16) -> Result<SocketAddr, String> {
+pub(super) async fn find(interface: &str, port: u16) -> anyhow::Result<SocketAddr> {
     match timeout(DISCOVERY_TIMEOUT, solicit(interface)).await {
         Ok(Ok((address, index))) => Ok(SocketAddrV6::new(address, port, 0, index).into()),
-        Ok(Err(error)) => Err(format!(
+        Ok(Err(error)) => bail!(
             "router discovery failed on {interface}: {error}; check that it is up and has \
              IPv6 enabled"
-        )),
-        Err(_) => Err(format!(
-            "no router on {interface} advertises itself or answers a ping to {ALL_ROUTERS}"
-        )),
+        ),
+        Err(_) => {
+            bail!("no router on {interface} advertises itself or answers a ping to {ALL_ROUTERS}")
+        }
     }
 }
 

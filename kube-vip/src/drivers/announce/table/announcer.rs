@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::bail;
 use futures_util::future::{BoxFuture, join_all};
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -207,7 +208,7 @@ impl Writer {
 
             let result = self.reconcile(&wanted, is_grace_over, rewrites_all).await;
             let pause = if result.is_ok() { RESYNC } else { RETRY };
-            publish_error(error_sender, result.err());
+            publish_error(error_sender, result.err().map(|error| error.to_string()));
 
             let mut wake_at = now + pause;
             if let Some(next_rewrite) = next_rewrite {
@@ -257,9 +258,9 @@ impl Writer {
         wanted: &BTreeMap<Key, Route>,
         is_grace_over: bool,
         rewrites_all: bool,
-    ) -> Result<(), String> {
-        let requests = Requests::open().map_err(|error| error.to_string())?;
-        let present = routes::list(&requests).await.map_err(|error| error.to_string())?;
+    ) -> anyhow::Result<()> {
+        let requests = Requests::open()?;
+        let present = routes::list(&requests).await?;
 
         let (missing, mut errors) = self.find_missing(&present, wanted, rewrites_all);
 
@@ -291,7 +292,7 @@ impl Writer {
         self.ledger.set(remaining);
 
         match errors.into_iter().next() {
-            Some(first) => Err(first),
+            Some(first) => bail!(first),
             None => Ok(()),
         }
     }

@@ -11,12 +11,12 @@ use crate::text::quote;
 pub(crate) const PROXY_REMEDY: &str = "kube-vip preserves client addresses without the PROXY protocol; disable it in the backends too";
 
 /// Parses `NAMESPACE/NAME`.
-pub(crate) fn name(text: &str) -> Result<Name, String> {
+pub(crate) fn name(text: &str) -> anyhow::Result<Name> {
     match text.split('/').collect::<Vec<_>>()[..] {
         [namespace, name] if !namespace.is_empty() && !name.is_empty() => {
             Ok(Name { namespace: namespace.into(), name: name.into() })
         }
-        _ => Err(format!("{} is invalid: expected NAMESPACE/NAME", quote(text))),
+        _ => bail!("{} is invalid: expected NAMESPACE/NAME", quote(text)),
     }
 }
 
@@ -31,10 +31,7 @@ pub(super) fn parse(key: &str, value: &str) -> anyhow::Result<(IpAddr, Option<Na
     let (service, method) = value.split_once(':').unwrap_or((value, ""));
     match method.trim().to_uppercase().as_str() {
         "" if value.trim().is_empty() => Ok((vip, None)),
-        "" | "NAT" | "DR" => {
-            let service = name(service.trim()).map_err(anyhow::Error::msg)?;
-            Ok((vip, Some(service)))
-        }
+        "" | "NAT" | "DR" => Ok((vip, Some(name(service.trim())?))),
         "PROXY" => bail!(":PROXY is not supported: {PROXY_REMEDY}"),
         _ => bail!("invalid method {}: expected NAT or DR", quote(method)),
     }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use aya::programs::CgroupAttachMode;
 use aya::programs::links::{FdLink, PinnedLink};
 use kube_vip_common::client::PROGRAMS;
@@ -124,9 +124,9 @@ impl Sockets {
                     // Loading the programs has left freed heap memory behind. Give it back to the operating system.
                     memory::return_freed();
                 }
-                Err(reason) => {
+                Err(error) => {
                     remove_all_cgroup_links(pins);
-                    self.reason = Some(reason);
+                    self.reason = Some(error.to_string());
                     return;
                 }
             }
@@ -155,8 +155,8 @@ impl Sockets {
 impl Attached {
     /// Attaches the socket programs to `cgroup`. It attaches all or none, because some redirect a socket to a backend,
     /// and the others make that socket still see the VIP as its peer.
-    fn new(object: &mut Object, pins: Option<&Pins>, cgroup: &Path) -> Result<Self, String> {
-        let describe_error = |error: std::io::Error| format!("{}: {error}", cgroup.display());
+    fn new(object: &mut Object, pins: Option<&Pins>, cgroup: &Path) -> anyhow::Result<Self> {
+        let describe_error = |error: std::io::Error| anyhow!("{}: {error}", cgroup.display());
         let directory = File::open(cgroup).map_err(describe_error)?;
         // A cgroup's id is the inode number of its directory (kernfs).
         let cgroup_id = directory.metadata().map_err(describe_error)?.ino();
@@ -169,10 +169,7 @@ impl Attached {
                 Ok(link) => attached.links.push(link),
                 Err(error) => {
                     attached.detach();
-                    return Err(format!(
-                        "failed to attach {name} to {}: {error:#}",
-                        cgroup.display()
-                    ));
+                    bail!("failed to attach {name} to {}: {error:#}", cgroup.display());
                 }
             }
         }

@@ -9,22 +9,23 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 /// Returns the cgroup to attach the socket programs to, or the reason why there is none. That is the `configured` path
 /// (`cgroupRoot`) if it is set, and otherwise the best of this process's cgroup2 mounts.
-pub(crate) fn find(configured: Option<&Path>) -> Result<PathBuf, String> {
+pub(crate) fn find(configured: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(path) = configured {
         return match classify(path) {
             CgroupKind::Root | CgroupKind::Subtree => Ok(path.to_owned()),
             CgroupKind::Other => {
-                Err(format!("cgroupRoot: {} is not a cgroup2 directory", path.display()))
+                bail!("cgroupRoot: {} is not a cgroup2 directory", path.display())
             }
         };
     }
 
     let mountinfo = std::fs::read("/proc/self/mountinfo")
-        .map_err(|error| format!("/proc/self/mountinfo: {error}"))?;
+        .map_err(|error| anyhow!("/proc/self/mountinfo: {error}"))?;
     // Mount points need not be valid UTF-8.
     choose(&mounts(&String::from_utf8_lossy(&mountinfo)), classify)
 }
@@ -54,7 +55,7 @@ const DEFAULT_MOUNT: &str = "/sys/fs/cgroup";
 
 /// Selects the hierarchy's root among the cgroup2 `mounts`, or else a subtree that our manifest has mounted. The error
 /// says what to mount.
-fn choose(mounts: &[PathBuf], classify: impl Fn(&Path) -> CgroupKind) -> Result<PathBuf, String> {
+fn choose(mounts: &[PathBuf], classify: impl Fn(&Path) -> CgroupKind) -> anyhow::Result<PathBuf> {
     if let Some(root) = mounts.iter().find(|mount| classify(mount) == CgroupKind::Root) {
         return Ok(root.clone());
     }
@@ -70,18 +71,15 @@ fn choose(mounts: &[PathBuf], classify: impl Fn(&Path) -> CgroupKind) -> Result<
 
     // No mount is usable. What remains is to choose the error message.
     let Some(subtree) = mounts.iter().find(|mount| is_subtree(mount)) else {
-        return Err(
-            "no cgroup2 hierarchy is mounted (mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified)"
-                .to_owned(),
-        );
+        bail!("no cgroup2 hierarchy is mounted (mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified)");
     };
-    Err(format!(
+    bail!(
         "{} is only a subtree of the cgroup hierarchy: in a container, mount the host's \
          /sys/fs/cgroup at /host/cgroup (hostPath); on a host that is itself a container, \
          select this path explicitly (cgroupRoot in the file, vip_cgrouproot in a \
          manifest)",
         subtree.display()
-    ))
+    )
 }
 
 /// The cgroup2 mount points in `/proc/self/mountinfo` (`proc_pid_mountinfo(5)`), in order.
@@ -189,26 +187,28 @@ mod tests {
             Some("/host/cgroup root") => CgroupKind::Root,
             _ => CgroupKind::Subtree,
         };
-        assert_eq!(choose(&container, host), Ok("/host/cgroup root".into()));
+        assert_eq!(choose(&container, host).unwrap(), Path::new("/host/cgroup root"));
         // The mounts are hidden by later ones.
-        assert!(choose(&container, |_| CgroupKind::Other).unwrap_err().contains("no cgroup2"));
+        let refused = choose(&container, |_| CgroupKind::Other).unwrap_err();
+        assert!(refused.to_string().contains("no cgroup2"));
         let refused = choose(&container[..1], |_| CgroupKind::Subtree).unwrap_err();
-        assert!(refused.starts_with("/sys/fs/cgroup is only a subtree"), "{refused}");
-        assert!(choose(&mounts(LEGACY), |_| CgroupKind::Root).unwrap_err().contains("no cgroup2"));
+        assert!(refused.to_string().starts_with("/sys/fs/cgroup is only a subtree"), "{refused}");
+        let refused = choose(&mounts(LEGACY), |_| CgroupKind::Root).unwrap_err();
+        assert!(refused.to_string().contains("no cgroup2"));
     }
 
     #[test]
     fn a_containerised_host_uses_the_mounted_cgroup() {
         assert_eq!(
-            choose(&mounts(CONTAINER), |_| CgroupKind::Subtree),
-            Ok("/host/cgroup root".into())
+            choose(&mounts(CONTAINER), |_| CgroupKind::Subtree).unwrap(),
+            Path::new("/host/cgroup root")
         );
     }
 
     #[test]
     fn a_given_path_must_be_a_cgroup() {
         let refused = find(Some(Path::new("/proc"))).unwrap_err();
-        assert_eq!(refused, "cgroupRoot: /proc is not a cgroup2 directory");
+        assert_eq!(refused.to_string(), "cgroupRoot: /proc is not a cgroup2 directory");
         assert!(find(Some(Path::new("/nowhere"))).is_err());
     }
 }
