@@ -12,7 +12,7 @@ pub enum XdpMode {
     Generic,
     /// TC ingress.
     Tc,
-    /// No eBPF programs.
+    /// No ingress program, so nothing is balanced, and the kernel answers for the VIPs.
     None,
 }
 

@@ -107,8 +107,9 @@ impl Agent {
         let terms = cluster.terms(&self.claims);
         let dirty_addresses = self.claims.take_dirty_addresses();
         if dirty_addresses.is_empty()
-            && since.services == *known.0
-            && let Some(ports) = self.catalog.apply_endpoint_changes(known.1, &since.slices)
+            && since.previous_services == *known.0
+            && let Some(ports) =
+                self.catalog.apply_endpoint_changes(known.1, &since.services_with_changed_slices)
         {
             self.current.1.extend(ports);
             return true;
