@@ -271,7 +271,9 @@ pub(crate) fn no_owner(status: &Status, vip: &VipStatus) -> Option<Condition> {
     } else {
         Code::NoOwner.remedy()
     };
-    Some(Code::NoOwner.condition(vip.address, format!("{} has no owner", vip.address), remedy))
+    // A host that is cut off cannot tell whether the others have one.
+    let message = format!("this host knows no owner of {}", vip.address);
+    Some(Code::NoOwner.condition(vip.address, message, remedy))
 }
 
 /// Whether a VIP is meant to have a single owner, and this host is in a position to learn which host that is.

@@ -604,7 +604,8 @@ fn no_answer(subject: &Subject, address: IpAddr) -> Condition {
     Code::OwnerSilent.condition(
         address,
         format!("the owner of {address} does not answer for it on {interface}"),
-        "put both hosts' interfaces on one link, and let the switch pass ARP and neighbour discovery for the VIP",
+        "check that the owner's agent runs; then put both hosts' interfaces on one link, and let the switch pass ARP \
+         and neighbour discovery for the VIP",
     )
 }
 
