@@ -116,7 +116,9 @@ impl Report {
         self.render_services(&mut out, style);
         self.render_objects(&mut out, style);
 
-        out.push_str("Only an agent can find out (run `kube-vip doctor` on a node after installing):\n");
+        out.push_str(
+            "Only an agent can find out (run `kube-vip doctor` on a node after installing):\n",
+        );
         for question in &self.not_checked {
             let _ = writeln!(out, "  {}", printable(question));
         }
