@@ -182,7 +182,7 @@ fn expect_differences(cluster: &mut Cluster) -> Result<()> {
 
     let report = cluster.follow("from-metallb", "## Look for differences")?;
     for text in
-        ["NetworkPolicy nodes admits", "echoMode", "original destination", "conversion webhook"]
+        ["NetworkPolicy nodes admits", "echoMode", "names its address", "conversion webhook"]
     {
         ensure!(report.contains(text), "no {text:?} in {report}");
     }
