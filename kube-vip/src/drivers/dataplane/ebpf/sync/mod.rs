@@ -27,6 +27,7 @@ mod proxy_sessions;
 mod recovery;
 mod snapshot;
 mod source_ranges;
+mod tables;
 mod udp_flows;
 mod unrouted;
 
