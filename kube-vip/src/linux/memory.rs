@@ -2,7 +2,7 @@
 
 use std::ffi::c_void;
 use std::fs::read_to_string;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -33,29 +33,85 @@ pub(crate) fn tight_limit() -> Option<u64> {
 
 /// The lowest limit of this process's cgroup and its visible ancestors, in bytes. `root` contains /proc and /sys.
 pub(crate) fn cgroup_limit(root: &Path) -> Option<u64> {
-    let cgroups = read_to_string(root.join("proc/self/cgroup")).ok()?;
-    cgroups.lines().filter_map(|line| hierarchy_limit(root, line)).min()
+    cgroups(root).iter().filter_map(Cgroup::limit).min()
 }
 
-/// Returns the lowest memory limit, in bytes, of the cgroup that a `line` of `/proc/self/cgroup` names and of its
-/// ancestors. Returns `None` if there is none, or the line is not about memory. `root` contains /sys.
-fn hierarchy_limit(root: &Path, line: &str) -> Option<u64> {
-    // A line looks like `4:memory:/path`, or like `0::/path` with cgroup v2.
-    let (_id, rest) = line.split_once(':')?;
-    let (controllers, path) = rest.split_once(":/")?;
-    let (mount, file) = match controllers {
-        // The line of cgroup v2 names no controllers.
-        "" => ("sys/fs/cgroup", "memory.max"),
-        "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-        _ => return None,
-    };
+/// How many more bytes this process can allocate before it or an ancestor cgroup reaches its limit. `root` contains
+/// /proc and /sys.
+pub(crate) fn cgroup_headroom(root: &Path) -> Option<u64> {
+    cgroups(root).iter().filter_map(Cgroup::headroom).min()
+}
 
-    // A cgroup v2 without a limit has the word `max`, which fails to parse and so is skipped.
-    let limits = Path::new(path).ancestors().filter_map(|cgroup| {
-        let text = read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
-        text.trim().parse().ok()
-    });
-    limits.min()
+/// What a version of the memory controller calls its directory and values.
+struct Controller {
+    mount: &'static str,
+    limit_file: &'static str,
+    usage_file: &'static str,
+    /// How the line about the page cache begins in `memory.stat`.
+    cache_prefix: &'static str,
+}
+
+const CGROUP_V1: Controller = Controller {
+    mount: "sys/fs/cgroup/memory",
+    limit_file: "memory.limit_in_bytes",
+    usage_file: "memory.usage_in_bytes",
+    cache_prefix: "total_cache ",
+};
+
+const CGROUP_V2: Controller = Controller {
+    mount: "sys/fs/cgroup",
+    limit_file: "memory.max",
+    usage_file: "memory.current",
+    cache_prefix: "file ",
+};
+
+struct Cgroup {
+    directory: PathBuf,
+    controller: &'static Controller,
+}
+
+impl Cgroup {
+    /// A cgroup v2 without a limit has the word `max`, which yields `None`.
+    fn limit(&self) -> Option<u64> {
+        self.read(self.controller.limit_file)?.trim().parse().ok()
+    }
+
+    /// The unused part of the limit. The page cache counts as unused, because the kernel can reclaim it.
+    fn headroom(&self) -> Option<u64> {
+        let usage: u64 = self.read(self.controller.usage_file)?.trim().parse().ok()?;
+
+        let statistics = self.read("memory.stat")?;
+        let prefix = self.controller.cache_prefix;
+        let cache = statistics.lines().find_map(|line| line.strip_prefix(prefix))?.parse().ok()?;
+
+        Some(self.limit()?.saturating_sub(usage.saturating_sub(cache)))
+    }
+
+    fn read(&self, file: &str) -> Option<String> {
+        read_to_string(self.directory.join(file)).ok()
+    }
+}
+
+/// This process's cgroups that may limit memory, and their ancestors. `root` contains /proc and /sys.
+fn cgroups(root: &Path) -> Vec<Cgroup> {
+    let text = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+
+    let mut cgroups = Vec::new();
+    for line in text.lines() {
+        // A line looks like `4:memory:/path`, or like `0::/path` with cgroup v2.
+        let Some((_id, rest)) = line.split_once(':') else { continue };
+        let (controller, path) = match rest.split_once(":/") {
+            Some(("", path)) => (&CGROUP_V2, path),
+            Some(("memory", path)) => (&CGROUP_V1, path),
+            _ => continue,
+        };
+
+        for ancestor in Path::new(path).ancestors() {
+            let directory = root.join(controller.mount).join(ancestor);
+            cgroups.push(Cgroup { directory, controller });
+        }
+    }
+    cgroups
 }
 
 /// Makes all threads share one malloc arena, so that they reuse each other's freed memory. Call this before spawning
@@ -126,4 +182,42 @@ unsafe extern "C" fn drop_read_only_pages(
 
     // Any result but zero stops the iteration.
     1
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::testing::TempDir;
+
+    fn root_with(files: &[(&str, &str)]) -> TempDir {
+        let root = TempDir::new();
+        for (name, content) in files {
+            let path = root.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+        }
+        root
+    }
+
+    #[test]
+    fn headroom_includes_the_page_cache_and_respects_ancestors() {
+        let v2 = root_with(&[
+            ("proc/self/cgroup", "0::/pod/agent\n"),
+            ("sys/fs/cgroup/pod/agent/memory.max", "max\n"),
+            ("sys/fs/cgroup/pod/memory.max", "1000\n"),
+            ("sys/fs/cgroup/pod/memory.current", "700\n"),
+            ("sys/fs/cgroup/pod/memory.stat", "anon 400\nfile_mapped 1\nfile 200\n"),
+        ]);
+        assert_eq!(cgroup_headroom(v2.path()), Some(500));
+
+        let v1 = root_with(&[
+            ("proc/self/cgroup", "4:memory:/agent\n1:cpu:/\n"),
+            ("sys/fs/cgroup/memory/agent/memory.limit_in_bytes", "1000\n"),
+            ("sys/fs/cgroup/memory/agent/memory.usage_in_bytes", "900\n"),
+            ("sys/fs/cgroup/memory/agent/memory.stat", "cache 1\ntotal_cache 50\n"),
+        ]);
+        assert_eq!(cgroup_headroom(v1.path()), Some(150));
+    }
 }

@@ -1,9 +1,11 @@
 //! Replaces programs that were loaded without IPv6 when the first IPv6 VIP appears.
 
 use std::future::pending;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aya::util::KernelVersion;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
@@ -20,6 +22,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The delay under a tight memory limit that stays the same. Each attempt starves the agent of memory for seconds.
 const RETRY_INTERVAL_WITHOUT_MEMORY: Duration = Duration::from_hours(1);
+
+/// What loading the programs with IPv6 briefly takes on Linux 7.3, according to `cargo xtask bench memory`, rounded up.
+const VERIFIER_MEMORY: u64 = 48 << 20;
 
 /// The progress of loading the programs with IPv6.
 #[derive(Default)]
@@ -44,9 +49,24 @@ impl Ipv6Upgrade {
         self.end_retry_delay_if_due();
 
         if is_missing && self.loading.is_none() && self.retry_at.is_none() {
-            self.loading = driver.reload(needs_ipv6);
+            self.start_loading(driver);
         }
         is_missing
+    }
+
+    /// Starts the load, unless it cannot fit into the memory limit. Such a load can stall the agent for minutes.
+    fn start_loading(&mut self, driver: &Driver) {
+        if has_memory_for_verifier() {
+            self.loading = driver.reload(true);
+            return;
+        }
+
+        let reason = format!(
+            "the kernel's verifier needs {} MiB of free memory; raise the memory limit",
+            VERIFIER_MEMORY >> 20
+        );
+        // Checking again costs nothing, and the flow tables may shrink.
+        self.record_failure(&reason, RETRY_INTERVAL);
     }
 
     /// Allows another attempt to load the programs once the delay after a failure has passed. A changed memory limit
@@ -106,20 +126,30 @@ impl Ipv6Upgrade {
             Ok(Err(error)) => chain(&error),
             Err(error) => error.to_string(),
         };
-        self.refused =
-            Some(format!("failed to load the programs with IPv6; only IPv4 is served: {reason}"));
-        self.schedule_retry();
+        let is_memory_tight = memory::tight_limit().is_some();
+        let delay = if is_memory_tight { RETRY_INTERVAL_WITHOUT_MEMORY } else { RETRY_INTERVAL };
+        self.record_failure(&reason, delay);
         None
     }
 
-    /// Sets when a failed load is retried. The delay is much longer if the memory limit is so tight that the kernel's
-    /// verifier may exceed it.
-    fn schedule_retry(&mut self) {
+    /// Stores why IPv6 is not served, and schedules another attempt after `delay`.
+    fn record_failure(&mut self, reason: &str, delay: Duration) {
+        self.refused =
+            Some(format!("failed to load the programs with IPv6; only IPv4 is served: {reason}"));
         self.tight_limit = memory::tight_limit();
-        let delay =
-            if self.tight_limit.is_some() { RETRY_INTERVAL_WITHOUT_MEMORY } else { RETRY_INTERVAL };
         self.retry_at = Some(Instant::now() + delay);
     }
+}
+
+/// Whether the memory limit leaves room to verify the programs with IPv6. The verifiers of kernels up to 6.18 need a
+/// third as much, and the versions in between were not measured, so those always try.
+fn has_memory_for_verifier() -> bool {
+    let needs_much =
+        KernelVersion::current().is_ok_and(|version| version >= KernelVersion::new(7, 3, 0));
+    if !needs_much {
+        return true;
+    }
+    memory::cgroup_headroom(Path::new("/")).is_none_or(|headroom| headroom >= VERIFIER_MEMORY)
 }
 
 /// A program load that runs in the background.
