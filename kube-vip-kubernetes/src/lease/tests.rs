@@ -1,11 +1,13 @@
 //! Tests of the Lease candidate state machine.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use proptest::prelude::*;
 
 use super::{
-    Action, Answer, Candidate, Event, Now, ObservedLease, Record, Request, Standing, Term, Timing,
+    Action, Answer, Candidate, Event, Group, LeaseId, LeaseName, Now, ObservedLease, Record,
+    Request, Standing, Succession, Term, Timing,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -223,6 +225,108 @@ fn a_host_of_the_same_name_is_another_one() {
     assert_eq!(actions, [Action::Withdraw]);
     assert!(it.has_namesake());
     assert!(it.wake() > at(2.0).boot);
+}
+
+/// An agent's election, with an API server that answers at once.
+struct Election {
+    succession: Succession,
+    group: Group,
+    version: u32,
+    record: Record,
+}
+
+impl Election {
+    /// The agent has restarted, and its `renewTime` is a minute ahead of the clock.
+    fn owned() -> Self {
+        let lease = LeaseId::of(&LeaseName::new("kube-system/lock", None, "").unwrap());
+        let mut election = Self {
+            succession: Succession::new(candidate(), lease),
+            group: Group::new("n1".to_owned()),
+            version: 1,
+            record: Record { renewed: at(60.0).wall, ..held_by("n1") },
+        };
+
+        election.run(0..3);
+        assert!(election.is_owner(3));
+        election
+    }
+
+    fn run(&mut self, seconds: Range<u32>) {
+        for tenth in seconds.start * 10..seconds.end * 10 {
+            let now = at(f64::from(tenth) / 10.0);
+            let mut events = vec![Event::Wake];
+            while let Some(event) = events.pop() {
+                for action in self.succession.step(now, event, &mut self.group) {
+                    if let Action::Ask(request) = action {
+                        events.push(Event::Answered(self.answer(request)));
+                    }
+                }
+            }
+        }
+    }
+
+    fn answer(&mut self, request: Request) -> Answer {
+        let Request::Write { over, record } = request else {
+            return Answer::Is(sight(self.version, &self.record));
+        };
+        if over != Some(self.version.to_string()) {
+            return Answer::Conflict;
+        }
+
+        self.version += 1;
+        self.record = record;
+        Answer::Written(self.version.to_string())
+    }
+
+    /// Sets `renewTime` behind the agent's back, and keeps the holder's name.
+    fn set_renew_time(&mut self, second: u32) {
+        self.version += 1;
+        self.record.renewed = at(second.into()).wall;
+    }
+
+    fn is_owner(&self, second: u32) -> bool {
+        matches!(self.succession.standing(at(second.into()).boot), Standing::Owner { .. })
+    }
+}
+
+/// client-go renews any Lease that has its name, and never yields it.
+#[test]
+fn an_owner_yields_to_a_namesake_whose_renew_time_is_behind() {
+    let mut election = Election::owned();
+
+    for second in 3..40 {
+        election.set_renew_time(second);
+        let version = election.version;
+        election.run(second..second + 1);
+
+        if second >= 10 {
+            assert!(!election.is_owner(second + 1), "{second} s");
+            assert!(election.succession.candidate().has_namesake(), "{second} s");
+            assert_eq!(election.version, version, "it wrote at {second} s");
+        }
+    }
+
+    election.run(40..60);
+    assert!(election.is_owner(60), "the namesake has stopped");
+}
+
+#[test]
+fn restored_backups_are_no_namesake() {
+    let mut election = Election::owned();
+
+    for second in 3..80 {
+        // The second backup is older than the first. The third is newer, but is restored much later.
+        match second {
+            10 => election.set_renew_time(5),
+            15 => election.set_renew_time(4),
+            60 => election.set_renew_time(50),
+            _ => {}
+        }
+        election.run(second..second + 1);
+
+        assert!(election.is_owner(second + 1), "{second} s");
+        assert!(!election.succession.candidate().has_namesake(), "{second} s");
+    }
 }
 
 #[test]

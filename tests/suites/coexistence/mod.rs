@@ -10,7 +10,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use k8s_openapi::jiff::Timestamp;
 use lab::{MetalLb, who_has};
+use serde_json::json;
 
 use self::incumbent::{Election, Incumbent, Kind};
 use self::site::{POOL, PRODUCTION, Site, TRIAL};
@@ -129,11 +131,22 @@ fn go_keeps_an_unpublished_address_and_gets_its_services_back() -> Result<()> {
         site.expect_condition("trial", "AddressRefused", "default/without-pods")?;
 
         go.stop(site)?;
+        advance_renew_time(site)?;
         site.expect_served("production", &PRODUCTION)?;
 
         let _elector = incumbent::elect(site, Election::Shared)?;
         site.expect_condition("production", "LeftToOtherBalancer", "Go kube-vip")
     })
+}
+
+/// Leaves Go's Lease as if the node's clock had been fast. Our agent continues from that `renewTime`, so the renewals of
+/// a returning Go kube-vip look older than its own.
+fn advance_renew_time(site: &Site) -> Result<()> {
+    let time = Timestamp::now() + Duration::from_secs(600);
+    site.cluster.admin.merge(
+        "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/plndr-svcs-lock",
+        &json!({ "spec": { "renewTime": format!("{time:.6}") } }),
+    )
 }
 
 fn path(variable: &str) -> Result<PathBuf> {

@@ -116,6 +116,8 @@ pub struct Candidate {
     next_request_at: Duration,
     /// The `renewTime` of the record that was written last, in Unix microseconds.
     last_renew_micros: i64,
+    /// The last record with this host's name that replaced one of its own, although this process did not send it.
+    last_stray_record: Option<StrayRecord>,
     rng_state: u64,
 }
 
@@ -147,6 +149,13 @@ pub(super) struct Observed {
 struct UnconfirmedWrite {
     record: Record,
     sent: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct StrayRecord {
+    /// Its `renewTime`, in Unix microseconds.
+    renewed: i64,
+    seen_at: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,6 +193,7 @@ impl Candidate {
             term: None,
             next_request_at: Duration::ZERO,
             last_renew_micros: 0,
+            last_stray_record: None,
             rng_state: seed,
         }
     }

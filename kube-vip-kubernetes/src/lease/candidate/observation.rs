@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Action, Answer, Candidate, Now, Observed, ObservedLease, Pending, Request, Term};
+use super::{
+    Action, Answer, Candidate, Now, Observed, ObservedLease, Pending, Request, StrayRecord, Term,
+};
 use crate::lease::Record;
 use crate::lease::claim::is_newer;
 
@@ -155,6 +157,7 @@ impl Candidate {
         let is_own_write = own_write_sent_at.is_some();
         let current =
             self.state_of_new_version(now, previous.as_ref(), version, record, is_own_write);
+        self.detect_lagging_namesake(now, previous.as_ref(), &current);
         self.update_last_renew_time(previous.as_ref(), &current);
 
         // `is_ours` also covers a manual edit of a record that this host has written.
@@ -171,6 +174,34 @@ impl Candidate {
             // The term counts from when the write was sent, less a safety margin.
             let until = sent_at + self.usable_term(duration);
             self.extend_term(now, Term { epoch, until }, actions);
+        }
+    }
+
+    /// Notices a namesake whose `renewTime` is behind this host's, so that its records look like old writes of this
+    /// host. The clocks may differ, and this host's `renewTime` runs ahead when it writes twice in a second.
+    ///
+    /// One such record may come from a restored backup of etcd. A second and newer one within a lease duration shows a
+    /// live writer. `last_renew_micros` is then moved back, so that [`has_namesake`](Self::has_namesake) holds.
+    fn detect_lagging_namesake(
+        &mut self,
+        now: Now,
+        previous: Option<&Observed>,
+        current: &Observed,
+    ) {
+        let record = &current.record;
+        let replaces_own_record = previous.is_some_and(|previous| previous.is_ours);
+        let is_stray = replaces_own_record && !current.is_ours && record.holder == self.name;
+        if !is_stray {
+            return;
+        }
+
+        let stray = StrayRecord { renewed: record.renewed, seen_at: now.boot };
+        let Some(earlier) = self.last_stray_record.replace(stray) else { return };
+
+        let lease_duration = self.timing.lease.max(record.duration());
+        let is_recent = now.boot < earlier.seen_at + lease_duration;
+        if is_recent && earlier.renewed < stray.renewed {
+            self.last_renew_micros = earlier.renewed;
         }
     }
 
