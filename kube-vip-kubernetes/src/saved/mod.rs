@@ -193,14 +193,18 @@ impl Shared {
     }
 
     /// Loads the saved values of those `parts` (caches) that are still empty, either all of them or
-    /// none. Returns whether that succeeded, and logs a failure.
+    /// none. Returns whether that succeeded, and logs why saved values are unusable.
     async fn restore(self: &Arc<Self>, mut parts: Vec<Arc<dyn AnyPart>>) -> bool {
+        // The first agent after a boot finds nothing, which is no fault.
+        let was_anything_saved = parts.iter().any(|part| self.storage.exists(&part.spec().name));
         parts.retain(|part| part.is_empty());
 
         let shared = Arc::clone(self);
         let result = spawn_blocking(move || shared.restore_blocking(&parts)).await;
         let result = result.unwrap_or_else(|error| Err(error.to_string()));
-        if let Err(error) = &result {
+        if let Err(error) = &result
+            && was_anything_saved
+        {
             warn!("ignoring the saved cluster state: {error}");
         }
         result.is_ok()

@@ -159,6 +159,8 @@ fn kubeadm_grants_admin_rights_through_the_vip() -> Result<()> {
     explain(&mut first.agent(ADMIN)?, |agent| {
         // The kubelet may start the Pod before kubeadm has written anything.
         agent.wait_ready()?;
+        ensure!(!agent.log().contains("saved cluster state"), "a first start has none to miss");
+
         first.write(ADMIN, &first.kubeconfig(KUBEADM_USER)?)?;
         first.write(SUPER_ADMIN, &first.kubeconfig("")?)?;
         let _server = first.server()?;
