@@ -38,6 +38,20 @@ pub struct OutageStatus {
     /// The Leases that do not fail over within a second, because a move would end connections.
     #[serde(default)]
     pub failover_delays: Vec<FailoverDelay>,
+    /// Set during an outage that the other agents may not share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<OutageScope>,
+}
+
+/// Why this host keeps no addresses during an outage, whatever the [`OutageRule`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum OutageScope {
+    /// This host hears no other agent, and owns no address.
+    CutOff,
+    /// Another agent reaches the API server.
+    Partial,
 }
 
 /// How long the owner of a Lease may be silent.
@@ -103,7 +117,15 @@ impl OutageStatus {
 
     /// Describes a current outage.
     pub(crate) fn summary(&self) -> Option<String> {
-        let effect = self.effect().map(|effect| format!(": {effect}")).unwrap_or_default();
+        let effect = match self.scope {
+            Some(OutageScope::CutOff) => {
+                Some("this host hears no other agent, and owns no address")
+            }
+            Some(OutageScope::Partial) => Some("addresses go to the agents that still reach it"),
+            None => self.effect(),
+        };
+
+        let effect = effect.map(|effect| format!(": {effect}")).unwrap_or_default();
         Some(format!("running without the API server for {} s{effect}", self.seconds?))
     }
 }

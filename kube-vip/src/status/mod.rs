@@ -52,7 +52,8 @@ pub use handshakes::{ConnectionStatus, HandshakeStatus};
 pub use http::{AgentHealth, HttpQuery, HttpServer};
 pub(crate) use http::{MAX_QUICK_SERVICES, offload};
 pub use kubernetes::{
-    FailoverDelay, KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus,
+    FailoverDelay, KubernetesStatus, OutageRule, OutageScope, OutageStatus, RequestStatus,
+    WatchStatus,
 };
 #[cfg(feature = "testing")]
 pub(crate) use lock::holder_of;

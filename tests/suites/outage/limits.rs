@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use lab::{Services, eventually, responders, who_has};
 
 use super::{
-    API, LIMIT, TIMEOUT, api_is_stopped, briefly, expect_recorded, expect_survivors,
-    hold_connections, lab, owner_loses_power, power_returns, settle, start, web,
+    API, LIMIT, TIMEOUT, api_is_stopped, briefly, expect_outage_text, expect_recorded,
+    expect_survivors, hold_connections, lab, owner_loses_power, power_returns, settle, start, web,
 };
 
 fn expect_reason(cluster: &mut Services, node: &str, reason: &str) -> Result<()> {
@@ -114,6 +114,7 @@ fn an_owner_that_alone_loses_the_api_server_hands_over() -> Result<()> {
         briefly(cluster, "the owner loses the API server", |cluster| {
             cluster.lab.partition(&[&owner], &[API])?;
             let new = cluster.owner_other_than(web()[0], &owner)?;
+            expect_outage_text(cluster, &owner, "addresses go to the agents that still reach it")?;
             cluster.lab.heal()?;
             expect_recorded(cluster, &new)
         })?;

@@ -262,6 +262,31 @@ fn node_boots_without_the_api(cluster: &mut Services, node: &str) -> Result<()> 
     report.expect_all(60)
 }
 
+/// A node without a link must not claim that addresses are kept.
+fn standby_is_unplugged(cluster: &mut Services) -> Result<()> {
+    let owner = cluster.lab.owner_of(web()[0])?;
+    let standby =
+        cluster.node_names().into_iter().find(|node| *node != owner).context("no other node")?;
+
+    cluster.lab.unplug(&standby)?;
+    expect_outage_text(cluster, &standby, "this host hears no other agent, and owns no address")?;
+
+    cluster.lab.plug_in(&standby)?;
+    cluster.agent(&standby).wait_until("the end of the outage", |status| {
+        let outage = &status["kubernetes"]["outage"];
+        outage["seconds"].is_null() && outage["scope"].is_null()
+    })?;
+    settle(cluster, "link").map(drop)
+}
+
+fn expect_outage_text(cluster: &mut Services, node: &str, text: &str) -> Result<()> {
+    eventually(TIMEOUT, text, || {
+        let status = cluster.agent(node).cli(&["status"])?;
+        ensure!(status.contains(text), "{status}");
+        Ok(())
+    })
+}
+
 /// The owner's Node is deleted before its host is switched off, as when a machine is replaced.
 fn owner_is_decommissioned(cluster: &mut Services) -> Result<()> {
     let owner = cluster.lab.owner_of(web()[0])?;
@@ -313,6 +338,7 @@ fn addresses_outlast_the_api_server_and_their_owner() -> Result<()> {
         node_boots_without_the_api(cluster, &old)?;
         power_returns(cluster, &[API], &owner)?;
         link_is_partitioned(cluster)?;
+        standby_is_unplugged(cluster)?;
         owner_is_decommissioned(cluster)
     })
 }

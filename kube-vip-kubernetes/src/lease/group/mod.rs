@@ -627,6 +627,11 @@ impl Group {
         self.members.any_other_has_api(now, /* except */ None)
     }
 
+    /// Whether there are other agents, but none of them is heard.
+    pub fn is_isolated(&self, now: Duration) -> bool {
+        self.members.is_isolated(now)
+    }
+
     /// Whether the running agent `node` has lost the API server while this host still reaches it. That agent's view of
     /// the cluster may then be outdated.
     #[doc(hidden)]

@@ -7,7 +7,8 @@ use super::Cluster;
 use crate::election::kubernetes::group::AgentGroup;
 use crate::settings::Manager;
 use crate::status::{
-    FailoverDelay, KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus,
+    FailoverDelay, KubernetesStatus, OutageRule, OutageScope, OutageStatus, RequestStatus,
+    WatchStatus,
 };
 
 const DEFAULT_API_PORT: u16 = 6443;
@@ -120,7 +121,18 @@ fn group_outage(group: &AgentGroup) -> OutageStatus {
         _ => (OutageRule::Majority, None),
     };
 
+    let scope = if report.without_api.is_none() {
+        None
+    } else if report.is_cut_off {
+        Some(OutageScope::CutOff)
+    } else if report.peer_has_api {
+        Some(OutageScope::Partial)
+    } else {
+        None
+    };
+
     OutageStatus {
+        scope,
         seconds: report.without_api.map(|duration| duration.as_secs()),
         kept_leases: report.kept,
         failover_delays: if rule == OutageRule::Link { failover_delays(group) } else { Vec::new() },

@@ -114,6 +114,10 @@ pub(crate) struct GroupReport {
     pub(crate) unprobed: Option<String>,
     /// For how long the requests for all Leases have failed.
     pub(crate) without_api: Option<Duration>,
+    /// This host hears no other agent, and owns no address.
+    pub(crate) is_cut_off: bool,
+    /// Another agent reaches the API server.
+    pub(crate) peer_has_api: bool,
 }
 
 /// A Lease whose owner may be silent for `delay`.
@@ -450,6 +454,8 @@ impl AgentGroup {
             // A node whose agent is heard although it answers no pings.
             unprobed: group.unprobed(now()),
             without_api: group.api_failed().map(|since| now().saturating_sub(since)),
+            is_cut_off: group.is_isolated(now()) && !group.holds_any(),
+            peer_has_api: group.peer_has_api(now()),
         })
     }
 }
