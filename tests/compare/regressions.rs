@@ -96,7 +96,7 @@ fn clients_follow_edits_of_a_service() -> Result<()> {
 }
 
 #[test]
-fn with_a_lease_for_each_service() -> Result<()> {
+fn with_a_lease_for_each_service_with_bpf() -> Result<()> {
     replay_all(
         Mode::Election,
         &[
