@@ -6,11 +6,10 @@ use std::{fs, io, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
-    Agent, Burst, Flood, Lab, OwnerPoller, Services, Topology, Transport, eventually, managing,
-    outage,
+    Agent, Burst, Container, Flood, Lab, OwnerPoller, Services, Topology, Transport, eventually,
+    managing, outage,
 };
 
-use crate::container::Container;
 use crate::failover::milliseconds;
 use crate::outage::TIMINGS;
 use crate::progress;
@@ -27,6 +26,7 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 
 const IPV6_LOADED: &str = "reloaded the eBPF programs with IPv6";
 const IPV6_FAILED: &str = "only IPv4 is served";
+const IPV6_REFUSED: &str = "the kernel's verifier needs";
 
 pub(crate) fn measure() -> Result<Vec<Row>> {
     // A program's pages are charged to the first cgroup that reads them; on a node, that is the container runtime's.
@@ -47,7 +47,7 @@ pub(crate) fn measure() -> Result<Vec<Row>> {
     let settings = [("cp_enable", "false"), ("address", ""), ("vip_keeponexit", "true")];
     let settings = [&TIMINGS[..], &settings].concat();
     let node = cluster.lab.host("n1");
-    let launch = container.enter(managing(node, &cluster.server.kubeconfig(), &settings));
+    let launch = container.enter_and_mount(managing(node, &cluster.server.kubeconfig(), &settings));
 
     let started = Instant::now();
     let mut agent = Agent::start_as(node, "", &launch)?;
@@ -101,7 +101,7 @@ fn run(
 }
 
 /// The programs with IPv6 may not fit into the limit. The IPv4 Services must then keep theirs, also in a restart.
-fn first_ipv6_service(cluster: &Services, agent: &mut Agent) -> Result<[Row; 2]> {
+fn first_ipv6_service(cluster: &Services, agent: &mut Agent) -> Result<[Row; 3]> {
     let gap = longest_gap(cluster, || {
         cluster.serve("ipv6", "web", "annotations: {kube-vip.io/loadbalancerIPs: 'fd77::110'}")?;
         await_ipv6_load(agent, 0).map(drop)
@@ -116,8 +116,10 @@ fn first_ipv6_service(cluster: &Services, agent: &mut Agent) -> Result<[Row; 2]>
 
     eventually(TIMEOUT, "the new agent", || agent.wait_ready())?;
     ensure!(!agent.log().contains("eBPF is unavailable"), "the agent has fallen back to nftables");
+    let was_refused = agent.log().contains(IPV6_REFUSED);
     Ok([
         Row::single("IPv6: its programs fit (1 for yes)", "", f64::from(has_ipv6)),
+        Row::single("IPv6: refused for lack of memory (1 for yes)", "", f64::from(was_refused)),
         Row::single("IPv6: longest time without an ARP reply for IPv4", "ms", gap),
     ])
 }

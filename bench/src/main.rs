@@ -5,7 +5,6 @@ mod alternatives;
 mod background;
 mod changes;
 mod churn;
-mod container;
 mod egress;
 mod emulated;
 mod failover;

@@ -6,11 +6,10 @@ use std::{fs, io, thread};
 
 use anyhow::{Result, anyhow};
 use lab::{
-    Admin, Agent, ApiServer, Burst, Cluster, Config, Flood, Host, Lab, Launch, Setup, TIMEOUT,
-    Transport, VIPS, by_quorum, eventually, managing, owner, web,
+    Admin, Agent, ApiServer, Burst, Cluster, Config, Container, Flood, Host, Lab, Launch, Setup,
+    TIMEOUT, Transport, VIPS, by_quorum, eventually, managing, owner, web,
 };
 
-use crate::container::Container;
 use crate::report::Row;
 use crate::services::{self, WARM_UP};
 

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Admin, Agent, ApiServer, Host, Lab, Mac, Sweep, eventually, first_answers, managing, sweep,
+    Admin, Agent, ApiServer, Container, Host, Lab, Mac, Sweep, eventually, first_answers, managing,
+    sweep,
 };
 
-use crate::container::Container;
 use crate::failover::milliseconds;
 use crate::report::Row;
 use crate::{background, churn, large_cluster, overflow, plan, progress, seed, turnover};

@@ -36,6 +36,7 @@ pub mod clients;
 mod cluster;
 mod config;
 mod connection;
+mod container;
 mod contender;
 mod content;
 mod control_plane;
@@ -111,6 +112,7 @@ pub use client::{Burst, Client};
 pub use cluster::{BACKEND_PORT, Cluster, web};
 pub use config::{Balancer, Config, Peer, Transport, backends};
 pub use connection::{Attempt, BackendReply, Connection, ask_by_datagram};
+pub use container::Container;
 pub use contender::{ClientGo, Contender, ElectionSettings};
 pub use control_plane::{ControlPlane, kubectl};
 pub use controllers::{

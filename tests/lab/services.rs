@@ -141,7 +141,8 @@ impl Services {
         })
     }
 
-    fn manager(&self, node: &Host, more: &[(&str, &str)]) -> Launch {
+    /// How the cluster starts an agent, with extra settings.
+    pub fn manager(&self, node: &Host, more: &[(&str, &str)]) -> Launch {
         let settings = if has_bpf() { &SETTINGS[..] } else { &[("cp_enable", "false")] };
         managing(node, &self.kubeconfig, &[settings, more].concat())
     }

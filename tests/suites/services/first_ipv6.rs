@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Result, ensure};
-use lab::{Burst, Lab, Services, Topology};
+use anyhow::{Result, anyhow, ensure};
+use aya::util::KernelVersion;
+use lab::{Agent, Burst, Container, Lab, Services, Topology};
 use serde_json::Value;
 
 const OLD: &str = "10.77.0.110";
@@ -15,6 +16,11 @@ const MAP: &str = "/sys/fs/bpf/kube-vip/default/v1/FRAG_KEY";
 
 const NODE: &str = "n1";
 const HELD: usize = 20;
+
+/// In MiB. Whatever the agent uses, less than the verifier's 48 MiB remain.
+const SMALL_LIMIT: u64 = 48;
+/// In MiB, as the manual advises.
+const AMPLE_LIMIT: u64 = 128;
 
 #[test]
 fn a_failed_load_disturbs_no_ipv4_service() -> Result<()> {
@@ -52,6 +58,44 @@ fn a_failed_load_disturbs_no_ipv4_service() -> Result<()> {
         let log = cluster.agent(NODE).log();
         ensure!(log.contains("reloaded the eBPF programs with IPv6"), "it began with IPv6");
 
+        ensure!(!has_warning(&cluster.status_of(NODE)?), "the warning remains");
+        open.held.iter_mut().try_for_each(|(_, connection)| connection.echo("still open"))
+    })
+}
+
+#[test]
+fn the_load_waits_for_enough_memory() -> Result<()> {
+    let kernel = KernelVersion::current().map_err(|error| anyhow!("{error}"))?;
+    let container = Container::new()?;
+    let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
+    lab.pod_network()?;
+
+    Services::without_agents(lab)?.explain(|cluster| {
+        cluster.run_pod(NODE, "web")?;
+        let node = cluster.lab.host(NODE);
+        let launch = container.enter_and_mount(cluster.manager(node, &[("address", "")]));
+        let agent = Agent::start_as(node, "", &launch)?;
+        cluster.agents.push(agent);
+
+        serve(cluster, "old", OLD)?;
+        cluster.expect_all_pods(OLD.parse()?)?;
+        let target = (OLD.parse::<IpAddr>()?, 80);
+        let mut open = cluster.client.connect(Burst::new(target, HELD).hold())?;
+        open.expect_all(HELD)?;
+
+        println!("working set: {:.0} MiB", container.working_set()?);
+        container.limit_memory(SMALL_LIMIT)?;
+        serve(cluster, "ipv6", IPV6)?;
+        if kernel >= KernelVersion::new(7, 3, 0) {
+            let status = cluster.agent(NODE).wait_until("the warning", has_warning)?;
+            let warnings = status["warnings"].to_string();
+            ensure!(warnings.contains("MiB of free memory"), "the load was tried: {warnings}");
+        } else {
+            println!("this kernel's verifier needs less memory, so no refusal is expected");
+        }
+
+        container.limit_memory(AMPLE_LIMIT)?;
+        cluster.expect_all_pods(IPV6.parse()?)?;
         ensure!(!has_warning(&cluster.status_of(NODE)?), "the warning remains");
         open.held.iter_mut().try_for_each(|(_, connection)| connection.echo("still open"))
     })
