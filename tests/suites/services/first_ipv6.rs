@@ -1,6 +1,7 @@
 //! The first IPv6 Service needs other eBPF programs. If they cannot be loaded, the IPv4 Services must not notice.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
 use aya::util::KernelVersion;
@@ -16,6 +17,8 @@ const MAP: &str = "/sys/fs/bpf/kube-vip/default/v1/FRAG_KEY";
 
 const NODE: &str = "n1";
 const HELD: usize = 20;
+
+const PROGRAM: &str = "/run/agent";
 
 /// In MiB. Whatever the agent uses, less than the verifier's 48 MiB remain.
 const SMALL_LIMIT: u64 = 48;
@@ -73,8 +76,11 @@ fn the_load_waits_for_enough_memory() -> Result<()> {
     Services::without_agents(lab)?.explain(|cluster| {
         cluster.run_pod(NODE, "web")?;
         let node = cluster.lab.host(NODE);
-        let launch = container.enter_and_mount(cluster.manager(node, &[("address", "")]));
-        let agent = Agent::start_as(node, "", &launch)?;
+
+        // A debug build's code alone exceeds the limit. On a tmpfs, its pages stay charged to the process that copies it.
+        node.shell(&format!("cp {} {PROGRAM}", lab::program()?.display()))?;
+        let launch = cluster.manager(node, &[("address", "")]).program(Path::new(PROGRAM));
+        let agent = Agent::start_as(node, "", &container.enter_and_mount(launch))?;
         cluster.agents.push(agent);
 
         serve(cluster, "old", OLD)?;
@@ -90,6 +96,10 @@ fn the_load_waits_for_enough_memory() -> Result<()> {
             let status = cluster.agent(NODE).wait_until("the warning", has_warning)?;
             let warnings = status["warnings"].to_string();
             ensure!(warnings.contains("MiB of free memory"), "the load was tried: {warnings}");
+
+            // The next agent must not try either, because a failure would cost it the IPv4 programs.
+            cluster.agent(NODE).restart()?;
+            cluster.agent(NODE).wait_until("the warning after a restart", has_warning)?;
         } else {
             println!("this kernel's verifier needs less memory, so no refusal is expected");
         }

@@ -55,8 +55,7 @@ impl Kernel {
             _ => None,
         };
 
-        // Programs without IPv6 can be replaced later only if their maps are pinned. Otherwise include IPv6 at once.
-        let ipv6 = limits.ipv6 || pins.is_none();
+        let ipv6 = must_start_with_ipv6(limits, pins.as_ref());
         let mut limits = Limits { ipv6, ..limits.clone() };
 
         // The tag tells this instance's TC filters from those of other instances.
@@ -67,12 +66,6 @@ impl Kernel {
             Some(_) => Inheritance::Nothing,
             None => prepare_pins(&mut pins, &limits, hook, tag)?,
         };
-
-        // If the previous agent ran without IPv6, start without it too. Memory may be too short for the IPv6 programs,
-        // and a failure to load here would end all open connections.
-        if must_resume_without_ipv6(&inheritance, pins.as_ref()) {
-            limits.ipv6 = false;
-        }
 
         let started_empty = matches!(inheritance, Inheritance::Nothing);
         let mut object = match inheritance {
@@ -231,13 +224,14 @@ fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inherit
     }
 }
 
-/// Whether to load the IPv4-only programs at first, because the maps are inherited from an agent that ran those.
-///
-/// That agent may have lacked the memory for the IPv6 programs. If loading failed at startup, all connections would
-/// end.
-fn must_resume_without_ipv6(inheritance: &Inheritance, pins: Option<&Pins>) -> bool {
-    matches!(inheritance, Inheritance::Maps)
-        && pins.is_some_and(|pins| verified::has_ipv4_only_programs(pins.maps()))
+/// Whether the first programs must include IPv6. Otherwise they are replaced in the background if `limits` need it.
+fn must_start_with_ipv6(limits: &Limits, pins: Option<&Pins>) -> bool {
+    // The programs can be replaced later only if their maps are pinned.
+    let Some(pins) = pins else { return true };
+
+    // A previous agent that ran without IPv6 may have lacked the memory for it. If loading failed at startup, all of
+    // its connections would end.
+    limits.ipv6 && !verified::has_ipv4_only_programs(pins.maps())
 }
 
 /// Pins a description of the new maps' fields, which a later version needs to convert their entries. Logs a failure.
@@ -388,8 +382,12 @@ fn can_reuse_maps(pins: &Pins, leftover: &Leftover, limits: &Limits) -> Result<b
         return Ok(false);
     }
 
+    // An attempt to add IPv6 grows the tables for it first, and they stay so if the programs then fail to load.
+    let may_have_ipv6_tables = limits.ipv6 || verified::has_ipv4_only_programs(pins.maps());
+    let largest = Limits { ipv6: may_have_ipv6_tables, ..limits.clone() };
+
     Ok(pins.maps_match(|name, pinned_size| {
-        expected_map_info(&template_maps, name, pinned_size, limits)
+        expected_map_info(&template_maps, name, pinned_size, &largest)
     }))
 }
 
