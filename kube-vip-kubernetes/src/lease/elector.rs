@@ -323,9 +323,9 @@ impl LeaseProtocol {
 
         let obstacle = if has_duplicate_name {
             Some(format!(
-                "the Lease {lease} is held by another host with the same name, {name}; set \
-                 vip_nodename to each host's own Node, or if that is another kube-vip on this node, \
-                 name this one with svc_installation"
+                "the Lease {lease} is held by another agent with the same name, {name}; if that is \
+                 another kube-vip on this node, stop it or name this one with svc_installation; \
+                 otherwise set vip_nodename to each host's own Node"
             ))
         } else if is_forbidden {
             Some(format!(

@@ -244,6 +244,13 @@ impl Filter {
                 let text = format!("it is left to {name}; remove that to let kube-vip take over");
                 (Code::LeftToOtherBalancer, text)
             }
+            State::Stopped if self.identity.takeover == Takeover::Implied => {
+                let text = format!(
+                    "it is left to {name}, which has stopped; start that again, or wait about a \
+                     minute for kube-vip to take over"
+                );
+                (Code::OtherBalancerStopped, text)
+            }
             State::Stopped => {
                 let text = format!(
                     "it is left to {name}, which has stopped; start that again, or {HOW_TO_TAKE_OVER}"
