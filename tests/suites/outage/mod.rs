@@ -262,7 +262,7 @@ fn node_boots_without_the_api(cluster: &mut Services, node: &str) -> Result<()> 
     report.expect_all(60)
 }
 
-/// A node without a link must not claim that addresses are kept.
+/// A node without a link must neither claim that addresses are kept, nor blame the owner.
 fn standby_is_unplugged(cluster: &mut Services) -> Result<()> {
     let owner = cluster.lab.owner_of(web()[0])?;
     let standby =
@@ -270,6 +270,10 @@ fn standby_is_unplugged(cluster: &mut Services) -> Result<()> {
 
     cluster.lab.unplug(&standby)?;
     expect_outage_text(cluster, &standby, "this host hears no other agent, and owns no address")?;
+
+    let doctor = cluster.agent(&standby).cli(&["doctor"]).err().context("doctor finds no error")?;
+    let report = format!("{doctor:#}");
+    ensure!(report.contains("LinkDown") && !report.contains("OwnerSilent"), "{report}");
 
     cluster.lab.plug_in(&standby)?;
     cluster.agent(&standby).wait_until("the end of the outage", |status| {

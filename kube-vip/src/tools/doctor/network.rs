@@ -105,7 +105,13 @@ fn conflict(subject: &Subject, vip: IpAddr, mac: Mac) -> Condition {
 /// The network segment on which this host can ask for a VIP.
 pub(super) fn segment(subject: &Subject, vip: IpAddr) -> Option<Segment> {
     let interface = subject.config.interface_of(&vip)?;
-    Segment::of(vip, subject.links.get(interface)?)
+    let link = subject.links.get(interface)?;
+
+    // Without a carrier, silence says nothing about the other hosts.
+    if !link.carrier {
+        return None;
+    }
+    Segment::of(vip, link)
 }
 
 /// In a quorum election, connects to the agent's port on up to [`MAX_TARGETS`] peers, and returns a finding for each
