@@ -43,7 +43,7 @@ pub struct OutageStatus {
     pub scope: Option<OutageScope>,
 }
 
-/// Why this host keeps no addresses during an outage, whatever the [`OutageRule`].
+/// The sign that an outage may affect only this host. The other agents then take over its addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
