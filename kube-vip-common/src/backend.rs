@@ -29,6 +29,3 @@ pub const IN_USE: u16 = 1;
 pub const DOWN: u16 = 1 << 2;
 
 assert_size!(Backend: 24);
-
-#[deprecated = "renamed to `NO_BACKEND`"]
-pub const NOBODY: u32 = NO_BACKEND;

@@ -23,6 +23,3 @@ pub const EXPIRY: u32 = 20;
 /// Seconds after which routers have dropped a dead agent's routes: the longest graceful restart, or the default hold
 /// time, plus a margin.
 pub const ROUTE_EXPIRY: u32 = 35;
-
-#[deprecated = "renamed to `AGENT_TIMEOUT_SECONDS`"]
-pub const SILENCE: u32 = AGENT_TIMEOUT_SECONDS;

@@ -149,9 +149,6 @@ pub const RETIRED: u32 = 1 << 14;
 
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);
 
-#[deprecated = "renamed to `CACHE_BUCKETS`"]
-pub const PLACES: usize = CACHE_BUCKETS;
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

@@ -19,8 +19,6 @@
 //! change. The agreed order misses none, unless a slot has had more hosts than it remembers.
 
 use crate::assert_size;
-#[expect(deprecated, reason = "these paths are released")]
-pub use crate::compat::{Hosts, OldSlot, follow, next, straight};
 use crate::mark::LAST;
 use crate::node::{MAX_ENTRIES, SILENT_RANK, THIS_NODE};
 use crate::table::Slot;

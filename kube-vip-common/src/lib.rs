@@ -15,7 +15,6 @@ pub mod capture;
 pub mod checksum;
 pub mod client;
 pub mod clock;
-mod compat;
 pub mod device;
 pub mod egress;
 pub mod event;

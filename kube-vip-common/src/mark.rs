@@ -103,11 +103,6 @@ pub const fn is_spent(ttl: u8) -> bool {
     ttl < MIN_DELIVERED_TTL
 }
 
-#[deprecated = "renamed to `LOW_TTL_POSITION`"]
-pub const WORN: u8 = LOW_TTL_POSITION;
-#[deprecated = "renamed to `DEFAULT_TTL`"]
-pub const ORDINARY_TTL: u8 = DEFAULT_TTL;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -220,9 +220,6 @@ impl PortRange {
     }
 }
 
-#[deprecated = "renamed to `TcpFlags`"]
-pub type Signs = TcpFlags;
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

@@ -93,12 +93,3 @@ pub const LACKS_ROUTES: u32 = 1 << 18;
 pub const HAS_SIDE_DEVICES: u32 = 1 << 19;
 
 assert_size!(Settings: 40);
-
-#[deprecated = "renamed to `REDIRECT_WITHOUT_AGENT`"]
-pub const LEADS_ALONE: u32 = REDIRECT_WITHOUT_AGENT;
-#[deprecated = "renamed to `SKIP_UDP_SOCKETS`"]
-pub const LEAVES_UDP: u32 = SKIP_UDP_SOCKETS;
-#[deprecated = "renamed to `MIGRATING_FLOWS`"]
-pub const TAKES_OVER: u32 = MIGRATING_FLOWS;
-#[deprecated = "renamed to `PARTITIONED`"]
-pub const CUT_OFF: u32 = PARTITIONED;

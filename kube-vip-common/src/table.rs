@@ -347,13 +347,6 @@ fn write_slots(lines: &mut [Line], slots: &[Slot]) {
     }
 }
 
-#[deprecated = "renamed to `DEFAULT_TABLE_SLOTS`"]
-pub const USUAL_SLOTS: u32 = DEFAULT_TABLE_SLOTS;
-#[deprecated = "renamed to `DEFAULT_TABLE_LOCALS`"]
-pub const USUAL_LOCALS: usize = DEFAULT_TABLE_LOCALS;
-#[deprecated = "renamed to `DEFAULT_TABLE_LINES`"]
-pub const USUAL_LINES: u32 = DEFAULT_TABLE_LINES;
-
 #[cfg(test)]
 mod tests {
     use super::*;

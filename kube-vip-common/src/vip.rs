@@ -40,6 +40,8 @@ pub const EGRESS: u32 = 256;
 pub const CONFINED: u32 = 512;
 /// The service proxy has some of its ports, so the kernel reassembles fragments that arrive out of order.
 pub const PROXIED: u32 = 1024;
+/// A tenant has chosen the address, so its real owner may be another host, whose ARP and ND must pass.
+pub const OF_SERVICE: u32 = 2048;
 
 /// Value of [`Vip::owner`]: accept ARP and neighbour discovery claims from any host.
 pub const ANYONE: u32 = u32::MAX;

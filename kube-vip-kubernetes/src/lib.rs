@@ -8,7 +8,6 @@ pub mod annotation;
 mod cache;
 mod campaign;
 pub mod client;
-mod compat;
 mod elector;
 mod error;
 pub mod etcd;
@@ -48,6 +47,3 @@ pub use kube::Client;
 use kube_vip_base::{CowMap, Symbol};
 #[doc(hidden)]
 pub use kube_vip_types::Installation;
-
-#[deprecated = "renamed to `Participation`"]
-pub type Part = Participation;

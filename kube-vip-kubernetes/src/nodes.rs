@@ -213,9 +213,6 @@ fn parse_reachable_address(text: &str) -> Option<IpAddr> {
     (!is_local && !is_special).then_some(address)
 }
 
-#[deprecated = "renamed to `NodeFilter`"]
-pub type Which = NodeFilter;
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};

@@ -28,7 +28,3 @@ pub mod readiness;
 pub mod store;
 pub mod time;
 pub mod transport;
-
-mod compat;
-#[expect(deprecated, reason = "released names")]
-pub use compat::post;

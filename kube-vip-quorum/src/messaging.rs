@@ -53,6 +53,3 @@ impl Messenger {
         client.call(app_message_connection, body, within).await
     }
 }
-
-#[deprecated = "renamed to `Messenger`"]
-pub type Post = Messenger;

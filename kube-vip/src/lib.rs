@@ -9,7 +9,6 @@
 
 pub mod agent;
 pub mod cli;
-mod compat;
 mod connections;
 mod drivers;
 pub mod election;
@@ -22,13 +21,22 @@ mod sources;
 mod status;
 mod tools;
 
-pub use compat::{
-    address, announce, cleanup, dataplane, dhcp, egress, explain, host, mirror, observe, peers,
-    preflight, proxy, publish, report, source, sublinks, upnp, wireguard,
-};
 pub use kube_vip_config::{config, file, manifest, settings};
 use kube_vip_config::{instance, text};
 pub use kube_vip_plan::{plan, view};
+
+pub use self::drivers::peers::Peers;
+pub use self::linux::boot_time;
+pub use self::status::metrics;
+
+/// What the packet tests and benchmarks drive.
+pub mod dataplane {
+    pub use crate::drivers::dataplane::{
+        Action, ClockWriter, Driver, DryRun, Fence, Flow, Hook, Ipv6Upgrade, Key, Link,
+        MapSnapshot, MapSync, Object, Outcome, PreloadTask, Put, Recorded, Records,
+        ReplicationMaps, Session, Term, Translation, counters, event, server,
+    };
+}
 
 #[cfg(test)]
 mod testing;

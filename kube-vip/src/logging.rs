@@ -88,9 +88,8 @@ fn filter(text: &str) -> anyhow::Result<EnvFilter> {
     check_levels(text)?;
 
     let defaults = if text == "off" { "" } else { QUIET_LIBRARIES };
-    let directives: Vec<_> = text.split(',').map(translate_old_module_path).collect();
     EnvFilter::builder()
-        .parse(format!("{defaults}{}", directives.join(",")))
+        .parse(format!("{defaults}{text}"))
         .with_context(|| format!("invalid log level {text:?}"))
 }
 
@@ -108,24 +107,6 @@ fn check_levels(text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Rewrites a log filter directive that names a module by its former path, such as `kube_vip::dhcp=debug`.
-fn translate_old_module_path(directive: &str) -> String {
-    let Some(target) = directive.trim().strip_prefix("kube_vip::") else {
-        return directive.to_owned();
-    };
-
-    // The table is sorted. Search it backwards, so that `source::egress` is tried before its parent `source`.
-    for (old_path, new_path) in crate::compat::LOG_TARGETS.iter().rev() {
-        // The match must end at the end of a module name.
-        if let Some(rest) = target.strip_prefix(old_path)
-            && rest.starts_with([':', '=', '['])
-        {
-            return format!("kube_vip::{new_path}{rest}");
-        }
-    }
-    directive.to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,19 +121,6 @@ mod tests {
         }
         let error = filter("inof").unwrap_err().to_string();
         assert_eq!(error, "invalid log level \"inof\": expected error, warn, info, debug or trace");
-    }
-
-    #[test]
-    fn filters_follow_moved_modules() {
-        for (old, new) in [
-            ("announce::bgp", "drivers::announce::bgp"),
-            ("source::egress", "features::egress::pods"),
-            ("source", "sources"),
-            ("sources", "sources"),
-        ] {
-            let filter = filter(&format!("info,kube_vip::{old}=debug")).unwrap().to_string();
-            assert!(filter.contains(&format!("kube_vip::{new}=debug")), "{filter}");
-        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use kube_vip::config::Config;
 use kube_vip::file::{MANIFEST, SAMPLE};
-use kube_vip::publish::metrics::Definition;
+use kube_vip::metrics::Definition;
 use kube_vip_common::stats::Reason;
 
 fn root() -> PathBuf {

@@ -28,7 +28,7 @@ const LAYERS: &[&[&str]] = &[
     &["features"],
     &["status::diagnosis", "status::metrics", "status::table"],
     &["election", "status::api", "status::http", "tools"],
-    &["agent", "compat", "fuzzing"],
+    &["agent", "fuzzing"],
     &["logging"],
     &["cli", "lib", "main"],
 ];
@@ -123,8 +123,8 @@ fn modules_use_only_earlier_layers() {
     );
     let mut wrong = Vec::new();
     for (module, code) in modules(&source()) {
-        // Its inline modules only repeat exports.
-        if module == "compat" {
+        // Its inline module only repeats exports.
+        if module == "lib" {
             continue;
         }
         let (own, unit) = locate(&module);
@@ -140,7 +140,7 @@ fn modules_use_only_earlier_layers() {
 #[test]
 fn features_are_used_only_through_their_registry() {
     for (module, code) in modules(&source()) {
-        let is_exempt = ["features", "compat", "fuzzing", "logging", "status::model"]
+        let is_exempt = ["features", "fuzzing", "logging", "status::model"]
             .iter()
             .any(|it| module.starts_with(it));
         let named = references(&module, &code).into_iter().find(|path| {
@@ -175,8 +175,7 @@ fn the_example_feature_is_named_in_few_places() {
         ["kube-vip", "kube-vip-config", "kube-vip-kubernetes", "kube-vip-plan", "kube-vip-types"]
     {
         for (module, code) in modules(&source().join(format!("../../{package}/src"))) {
-            let is_expected =
-                ["upnp", "settings", "compat", "fuzzing"].iter().any(|it| module.contains(it));
+            let is_expected = ["upnp", "settings", "fuzzing"].iter().any(|it| module.contains(it));
             let names = ["upnp", "portforwards", "kube-vip-forwards"];
             if !is_expected && names.iter().any(|name| code.to_lowercase().contains(name)) {
                 found.push(format!("{package} {module}"));
@@ -186,7 +185,6 @@ fn the_example_feature_is_named_in_few_places() {
     let registries =
         ["kube-vip features", "kube-vip status::condition::codes", "kube-vip-plan plan::features"];
     let released_names = [
-        "kube-vip lib",
         "kube-vip status::model",
         "kube-vip-config config",
         "kube-vip-config config::network",

@@ -13,4 +13,5 @@ mod kernels {
     mod verifier;
     mod vlan;
     mod wireguard;
+    mod without_btf;
 }

@@ -4,6 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::admin::Admin;
@@ -30,23 +32,36 @@ pub fn container(manifest: &str, node: &Host, server: &ApiServer, admin: &Admin)
     let etc = etc.to_str().context("a path that is not UTF-8")?;
     let mut launch =
         Launch::default().through(&["unshare", "--mount", "sh", "-ec", CONTAINER, etc]);
-    let arguments = container["args"].as_array().context("no args")?.iter();
-    launch = launch.arguments(arguments.filter_map(Value::as_str));
+    let namespace = object["metadata"]["namespace"].as_str().unwrap_or("kube-system");
+    let literal = |text: &Value| text.as_str().unwrap_or_default().replace("$$", "$");
+    let arguments: Vec<_> =
+        container["args"].as_array().context("no args")?.iter().map(literal).collect();
+    launch = launch.arguments(arguments.iter().map(String::as_str));
     for variable in container["env"].as_array().into_iter().flatten() {
         let name = variable["name"].as_str().context("a variable without name")?;
+        let reference = &variable["valueFrom"]["secretKeyRef"];
+        let given = match reference["name"].as_str().zip(reference["key"].as_str()) {
+            Some((secret, key)) => {
+                let secret =
+                    admin.get(&format!("/api/v1/namespaces/{namespace}/secrets/{secret}"))?;
+                String::from_utf8(
+                    STANDARD.decode(secret["data"][key].as_str().context("no such key")?)?,
+                )?
+            }
+            None => literal(&variable["value"]),
+        };
         let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
             Some("spec.nodeName") => node.name(),
             Some("metadata.name") => object["metadata"]["name"].as_str().context("no name")?,
             Some("metadata.namespace") => {
                 object["metadata"]["namespace"].as_str().context("no namespace")?
             }
-            None => variable["value"].as_str().unwrap_or_default(),
+            None => &given,
             Some(other) => anyhow::bail!("{name} is from {other}"),
         };
         launch = launch.environment(name, value);
     }
     if let Some(account) = spec["serviceAccountName"].as_str() {
-        let namespace = object["metadata"]["namespace"].as_str().unwrap_or("kube-system");
         give_account(node, server, namespace, &admin.token(namespace, account)?)?;
         let address = server.address();
         launch = launch

@@ -91,6 +91,7 @@ mod sweep;
 mod sys;
 mod topology;
 mod udp_ports;
+pub mod uname;
 pub mod verifier;
 mod wait;
 mod web;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kube_vip::host::boot_time;
+use kube_vip::boot_time;
 use kube_vip::plan::Vip;
 use kube_vip_common::clock::{AGENT_TIMEOUT_SECONDS, EXPIRY, ROUTE_EXPIRY};
 use kube_vip_common::settings::VACATED;

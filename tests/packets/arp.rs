@@ -109,11 +109,11 @@ fn foreign_claim_is_dropped_and_reported() {
             Arp { from: PEER, ..announcement(by) },
         ] {
             let mut kernel = Kernel::owning(desired);
-            let before = kube_vip::host::boot_time();
+            let before = kube_vip::boot_time();
             kernel.xdp(&claim.frame()).dropped(&[Reason::AddressConflict]);
             let events = kernel.events();
             let [event] = events.as_slice() else { panic!("{events:?}") };
-            assert!((before..=kube_vip::host::boot_time()).contains(&event.time));
+            assert!((before..=kube_vip::boot_time()).contains(&event.time));
             let expected = Event {
                 time: event.time,
                 kind: ARP_CONFLICT,

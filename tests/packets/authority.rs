@@ -4,8 +4,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use kube_vip::Peers;
 use kube_vip::dataplane::{Key, Records};
-use kube_vip::peers::Peers;
 use kube_vip::plan::{DataPlane, ForwardingPath, Grant, Vip};
 use kube_vip::view::{Mac, VipRole};
 use tokio::sync::watch;

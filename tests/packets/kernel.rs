@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use aya::maps::{HashMap, Map, MapData, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions};
+use kube_vip::boot_time;
 use kube_vip::config::{Config, Limits, TransportAddr};
 use kube_vip::dataplane::{
     ClockWriter, Fence, Hook, Key, MapSnapshot, MapSync, Records, ReplicationMaps, Session, Term,
     counters, event, server,
 };
 use kube_vip::file::SAMPLE;
-use kube_vip::host::boot_time;
 use kube_vip::plan::DataPlane;
 use kube_vip::view::Mac;
 use kube_vip_common::address::MacAddress;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kube_vip::host::boot_time;
+use kube_vip::boot_time;
 use kube_vip::plan::DataPlane;
 use kube_vip::view::Mac;
 use kube_vip_common::stats::Reason;

@@ -1,4 +1,4 @@
-//! Finds or installs the cargo subcommands that check dependencies and exports.
+//! Finds or installs the cargo subcommand that checks dependencies.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,6 @@ use crate::progress::{Step, note};
 use crate::{child, conda, paths, store};
 
 pub(crate) const DENY: Checker = Checker { name: "cargo-deny", version: "0.19.0" };
-pub(crate) const SEMVER: Checker = Checker { name: "cargo-semver-checks", version: "0.51.0" };
 
 #[derive(Clone, Copy)]
 pub(crate) struct Checker {

@@ -36,13 +36,10 @@ mod publish;
 mod relay;
 mod retry;
 mod runner;
-mod rustdoc;
 mod saved;
 mod schedule;
 mod seed;
-mod semver;
 mod setup;
-mod signatures;
 mod stack;
 mod static_agent;
 mod store;
@@ -78,7 +75,6 @@ enum Command {
     Compare(compare::Args),
     Bench(bench::Args),
     Lint(lint::Args),
-    Semver(semver::Args),
     #[command(hide = true)]
     NoteTestProgram(programs::NoteArgs),
 }
@@ -97,7 +93,6 @@ fn main() -> ExitCode {
         Command::Compare(args) => compare::run(&args),
         Command::Bench(args) => bench::run(args).map(|()| true),
         Command::Lint(args) => lint::run(&args).map(|()| true),
-        Command::Semver(args) => semver::run(&args),
         Command::NoteTestProgram(args) => programs::note(args),
     };
     match passed {

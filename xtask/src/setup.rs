@@ -27,6 +27,7 @@ const LAB_PROGRAMS: &[Program] = &[
     Program { name: "sysctl", package: "procps", why: "kernel settings of lab hosts" },
     Program { name: "nsenter", package: "util-linux", why: "enters lab hosts" },
     Program { name: "unshare", package: "util-linux", why: "makes lab hosts" },
+    Program { name: "strace", package: "strace", why: "imitates the uname of other systems" },
     Program { name: "bpftool", package: "bpftool", why: "shows programs and maps" },
     Program { name: "keepalived", package: "keepalived", why: "a VRRP peer" },
     Program { name: "ipvsadm", package: "ipvsadm", why: "a load balancer to compare with" },
@@ -76,7 +77,7 @@ const ARM_PROGRAMS: &[Program] = &[Program {
 
 /// Kernel build tools, apart from the compiler.
 const KBUILD_PROGRAMS: &[Program] = &[
-    Program { name: "make", package: "make", why: "compiles a kernel with pages of 64 KiB" },
+    Program { name: "make", package: "make", why: "compiles a kernel without BTF" },
     Program { name: "flex", package: "flex", why: "builds Kconfig's parser" },
     Program { name: "bison", package: "bison", why: "builds Kconfig's parser" },
     Program { name: "bc", package: "bc", why: "computes the kernel's time constants" },
@@ -277,6 +278,9 @@ fn survey(needs: &[Need], args: ToolchainArgs) -> Result<Survey> {
     }
     if needs.contains(&Need::Kbuild) {
         survey.programs(KBUILD_PROGRAMS);
+        if !std::path::Path::new("/usr/include/gelf.h").exists() {
+            survey.lacks("libelf, for the kernel's objtool".to_owned(), ["libelf-dev".to_owned()]);
+        }
     }
     if needs.contains(&Need::Observers) {
         survey.programs(OBSERVER_PROGRAMS);

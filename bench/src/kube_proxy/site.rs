@@ -51,11 +51,9 @@ impl Site {
         Ok(Self { servers: Vec::new(), _proxies, cluster })
     }
 
-    pub(super) fn set_datapath(&self, path: &str) -> Result<()> {
-        let change = json!({ "metadata": { "annotations": { "kube-vip.io/datapath": path } } });
-        self.cluster.admin.merge("/api/v1/namespaces/default/services/web", &change)?;
-
-        for agent in &self.cluster.agents {
+    pub(super) fn set_datapath(&mut self, path: &str) -> Result<()> {
+        for agent in &mut self.cluster.agents {
+            agent.restart_with("vip_datapath", path)?;
             eventually(TIMEOUT, "the new datapath", || {
                 ensure!(agent.status()?["kubernetes"]["datapaths"]["default/web"]["path"] == path);
                 Ok(())

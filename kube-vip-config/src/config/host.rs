@@ -134,7 +134,7 @@ impl Config {
             log_data_plane: false,
             keep_on_exit: false,
             prometheus_server: None,
-            prometheus_details: true,
+            prometheus_details: false,
             health_check_port: None,
             limits: Limits::default(),
             notices: Vec::new(),

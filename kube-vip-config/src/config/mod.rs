@@ -67,6 +67,3 @@ pub use rules::{is_link_local, is_network, unfit_as_vip};
 pub use service::{ChangedPorts, Service, ServiceCondition, ServicePorts, ServicesByName};
 pub use vip::{Announce, Holding, Owner, Vip, VipInterface, Vips};
 pub use wireguard::{Tunnel, TunnelKey, WireGuard};
-
-#[deprecated = "renamed to `ServiceCondition`"]
-pub type Trouble = ServiceCondition;

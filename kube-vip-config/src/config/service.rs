@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_types::services::{Ingress, IngressPort, Name};
 
-use super::{Config, LoadBalancer, TransportAddr, Vips};
+use super::{Config, LoadBalancer, Protocol, TransportAddr, Vips};
 
 /// The load balancers of all Service ports. Kept outside [`Config`] because endpoints change far more often.
 /// Unchanged ports keep the same `Arc`.
@@ -49,6 +49,18 @@ pub struct ServiceCondition {
 }
 
 impl Service {
+    /// Each of its ports on each of its addresses.
+    pub fn sockets(&self) -> impl Iterator<Item = TransportAddr> {
+        self.vips.iter().flat_map(|vip| {
+            self.ports.iter().filter_map(|port| {
+                let mut protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
+                let protocol =
+                    protocols.find(|known| port.protocol.eq_ignore_ascii_case(known.name()))?;
+                Some((*vip, port.port, protocol))
+            })
+        })
+    }
+
     /// Whether this Service is left to another load balancer implementation, or may be once a pending check has ended.
     #[doc(hidden)]
     pub fn is_left(&self) -> bool {

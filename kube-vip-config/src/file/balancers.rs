@@ -10,8 +10,8 @@ use super::top_level::table_size;
 use super::{backends, balancer_options, forwarding, health, http, proxy, source_ranges};
 use crate::config::balancer::AFFINITY_TIMEOUT;
 use crate::config::{
-    Affinity, AllDown, BalancerOptions, Forwarding, HttpBalancer, LoadBalancer, NoBackend,
-    Protocol, TableSize, rules,
+    Affinity, AllDown, BalancerOptions, Forwarding, HealthCheck, HttpBalancer, LoadBalancer,
+    NoBackend, Protocol, TableSize, rules,
 };
 use crate::text::quote;
 
@@ -319,7 +319,7 @@ fn load_balancer(
     let affinity_timeout = affinity_timeout(entry);
 
     let health_check = health::read(entry, protocol);
-    let all_down = all_down_policy(entry, options);
+    let all_down = all_down(entry, health_check.as_ref(), options.closes_failed);
     let no_backend = no_backend(entry);
 
     let method = forwarding::method(entry);
@@ -365,12 +365,6 @@ fn reject_tls_keys(entry: &Section<'_>) {
 fn affinity_timeout(entry: &Section<'_>) -> Duration {
     let bounds = Duration::from_secs(1)..=Duration::from_secs(86400);
     entry.duration("sessionAffinityTimeout", bounds).unwrap_or(AFFINITY_TIMEOUT)
-}
-
-/// Parses `allDown`, whose default depends on `closeFailed`.
-fn all_down_policy(entry: &Section<'_>, options: &BalancerOptions) -> AllDown {
-    // Failing open would keep the connections that `closeFailed` is meant to end.
-    if options.closes_failed && !entry.has("allDown") { AllDown::Refuse } else { all_down(entry) }
 }
 
 fn no_backend(entry: &Section<'_>) -> NoBackend {
@@ -481,10 +475,18 @@ fn kind(entry: &Section<'_>) -> Kind {
     }
 }
 
-pub(super) fn all_down(entry: &Section<'_>) -> AllDown {
+/// Parses `allDown`. Only a check that the user has not written fails open by default: a written one may ask for a
+/// database's primary. Failing open would also keep the connections that `closeFailed` is meant to end.
+pub(super) fn all_down(
+    entry: &Section<'_>,
+    check: Option<&HealthCheck>,
+    closes_failed: bool,
+) -> AllDown {
+    let is_written = check.is_some() && entry.has("healthCheck");
+    let default = if is_written || closes_failed { AllDown::Refuse } else { AllDown::Keep };
     entry
         .choice("allDown", &[("keep", AllDown::Keep), ("refuse", AllDown::Refuse)])
-        .unwrap_or_default()
+        .unwrap_or(default)
 }
 
 /// Parses `sessionAffinity`. An unknown value is reported, and gives no affinity like an absent one.

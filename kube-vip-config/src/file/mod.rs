@@ -36,6 +36,3 @@ mod overrides_tests;
 mod properties;
 #[cfg(test)]
 mod tests;
-
-#[deprecated = "renamed to `Overrides`"]
-pub type Given = Overrides;

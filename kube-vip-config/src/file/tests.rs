@@ -48,6 +48,25 @@ fn http(backends: &str) -> String {
 }
 
 #[test]
+fn only_a_written_health_check_refuses_clients_when_all_backends_fail() {
+    use crate::config::AllDown::{Keep, Refuse};
+
+    for (keys, expected) in [
+        ("", Keep),
+        ("healthCheck: {type: none},", Keep),
+        ("healthCheck: {type: tcp},", Refuse),
+        ("healthCheck: {type: http, path: /primary},", Refuse),
+        ("healthCheck: {type: tcp}, allDown: keep,", Keep),
+    ] {
+        let text = format!(
+            "{{singleNode: true, interface: eth0, vip: 10.0.0.9, loadBalancers: \
+             [{{port: 80, bindToVip: true, {keys} backends: [{{address: 10.0.0.1, port: 80}}]}}]}}"
+        );
+        assert_eq!(good(&text).load_balancers[0].all_down, expected, "{keys}");
+    }
+}
+
+#[test]
 fn the_sample_parses_as_documented() {
     let config = good(SAMPLE);
     assert_eq!(config.notices, Vec::<String>::new());

@@ -20,10 +20,15 @@ pub(super) fn arguments(settings: &Settings) -> Vec<String> {
             && value.origin != Origin::Default
             && !fits_in_variable(value)
         {
-            arguments.push(format!("--{flag}={}", value.text));
+            arguments.push(format!("--{flag}={}", escape(&value.text)));
         }
     }
     arguments
+}
+
+/// A kubelet expands `$(NAME)` in arguments and variables, and reduces `$$` to `$`.
+fn escape(text: &str) -> String {
+    text.replace('$', "$$")
 }
 
 /// Whether an environment variable can pass a setting's value to the agent.
@@ -87,7 +92,7 @@ impl EnvList<'_> {
         // Kubernetes omits empty values.
         self.variables.push(match text {
             "" => json!({ "name": name }),
-            text => json!({ "name": name, "value": text }),
+            text => json!({ "name": name, "value": escape(text) }),
         });
     }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::daemonset::tolerations_for_all_taints;
 use super::permissions::{PER_SERVICE_LEASE_SETTINGS, PermissionSet};
 use super::rbac::account_with_roles;
-use super::{Feature, Options, Rbac, daemonset};
+use super::{Feature, Options, Rbac, daemonset, with_secret};
 use crate::settings::Settings;
 
 /// Builds all objects of an installation: the RBAC objects, the ConfigMap with the address `pools`, and a DaemonSet for
@@ -29,7 +29,7 @@ pub fn install(
     let mut documents =
         account_with_roles(&account, settings_for_rbac, &rbac, PermissionSet::Usual);
     documents.extend(pools_config_map(settings, pools)?);
-    documents.push(agents_daemonset(settings, options)?);
+    documents.extend(with_secret(agents_daemonset(settings, options)?, settings));
     Ok(documents)
 }
 
@@ -58,7 +58,7 @@ pub fn install_narrow(
     let mut documents =
         account_with_roles(&account, settings, &rbac, PermissionSet::Narrow { pools: &pool_names });
     documents.extend(pools_config_map(settings, pools)?);
-    documents.push(agents_daemonset(settings, options)?);
+    documents.extend(with_secret(agents_daemonset(settings, options)?, settings));
     Ok(documents)
 }
 

@@ -6,6 +6,7 @@ mod environment;
 mod host_files;
 mod image;
 mod install;
+mod passwords;
 mod permissions;
 mod pod;
 mod rbac;
@@ -17,6 +18,7 @@ pub use host_files::{kubeconfig_files, mount_host_paths};
 pub use image::{DEFAULT_IMAGE, image};
 #[doc(hidden)]
 pub use install::{install, install_narrow};
+pub use passwords::{passwords, with_secret};
 pub use pod::{Options, pod};
 pub use rbac::{Feature, Rbac, rbac};
 pub use yaml::to_yaml;

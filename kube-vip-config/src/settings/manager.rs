@@ -251,6 +251,8 @@ pub struct Services {
     pub interfaces: Option<Vec<String>>,
     /// Drop traffic to Service VIPs except on Service ports.
     pub guards: bool,
+    /// The node's own ports do not answer at a Service's address.
+    pub protects_node: bool,
     /// Balancing is left to the service proxy, unless a Service's annotation says otherwise.
     pub announce_only: bool,
     /// Announce VIPs without ready endpoints, unless a Service's annotation says otherwise.

@@ -10,7 +10,6 @@
 //! is a tree, while these settings are a flat list.
 
 mod arguments;
-mod compat;
 mod file;
 mod ineffective;
 mod installation;
@@ -27,8 +26,6 @@ mod table;
 use std::path::Path;
 
 pub use arguments::{Flags, help, takes_next};
-#[expect(deprecated, reason = "released names")]
-pub use compat::{Agreement, Old, Unlinked};
 pub use file::File;
 pub use installation::Takeover;
 pub use manager::{

@@ -24,7 +24,7 @@ const ETHERNET_IPV4: ([u8; 2], [u8; 2], u8, u8) = ([0, 1], [8, 0], 6, 4);
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
 
-/// Handles an incoming ARP packet that concerns a VIP. Drops an announcement of the VIP by a host that does not own it.
+/// Handles an incoming ARP packet that concerns a VIP. Reports an announcement of the VIP by a host that does not own it.
 /// Turns a request for the VIP into its reply if this host owns it, and otherwise drops the request.
 #[inline(always)]
 fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
@@ -49,7 +49,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
             return Action::Next;
         }
         event::conflict(ctx, ARP_CONFLICT, Address::from_v4(arp.spa), arp.sha);
-        return Action::Drop;
+        return nd::refuse_claim(vip);
     }
 
     if arp.oper != REQUEST {

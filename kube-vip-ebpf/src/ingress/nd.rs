@@ -4,7 +4,7 @@
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::event::ND_CONFLICT;
 use kube_vip_common::stats::Reason;
-use kube_vip_common::vip::{ANYONE, VIRTUAL, Vip};
+use kube_vip_common::vip::{ANYONE, OF_SERVICE, VIRTUAL, Vip};
 use network_types::eth::EthHdr;
 use network_types::ip::Ipv6Hdr;
 
@@ -96,7 +96,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
             return Action::Next;
         }
         event::conflict(ctx, ND_CONFLICT, V6::address(claimed_address), claimed_mac);
-        return Action::Drop;
+        return refuse_claim(vip);
     }
 
     if kind == ADVERTISEMENT {
@@ -142,6 +142,12 @@ fn virtual_ip(address: Ipv6Address) -> Option<&'static Vip> {
 pub(super) fn may_claim(vip: &Vip, mac: [u8; 6]) -> bool {
     vip.owner == ANYONE
         || maps::peer(mac).is_some_and(|node| vip.owner == UNKNOWN_OWNER || vip.owner == node)
+}
+
+/// The verdict for a claim by a host that may not make it. A Service must not cut this host off from a neighbour.
+#[inline(always)]
+pub(super) fn refuse_claim(vip: &Vip) -> Action {
+    if vip.flags & OF_SERVICE == 0 { Action::Drop } else { Action::Next }
 }
 
 /// The MAC address to reply to, or [`INVALID`] if the solicitation is invalid (RFC 4861 §7.1.1).

@@ -37,10 +37,3 @@ type Response = http::Response<Box<kube::client::DynBody>>;
 fn is_watch(uri: &http::Uri) -> bool {
     uri.query().unwrap_or_default().split('&').any(|parameter| parameter == "watch=true")
 }
-
-#[deprecated = "renamed to `ClientOptions`"]
-pub type Wishes = ClientOptions;
-#[deprecated = "renamed to `NoCredentials`"]
-pub type NoWay = NoCredentials;
-#[deprecated = "renamed to `CredentialSources`"]
-pub type Surroundings = CredentialSources;

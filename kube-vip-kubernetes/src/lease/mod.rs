@@ -48,14 +48,3 @@ pub use snapshot::{Observer, Snapshot};
 #[doc(hidden)]
 pub use succession::Succession;
 pub use timing::{Timing, TimingError};
-
-#[deprecated = "renamed to `ObservedLease`"]
-pub type Sight = ObservedLease;
-#[deprecated = "renamed to `Shards`"]
-pub type Several = Shards;
-#[deprecated = "renamed to `SharedWatch`"]
-pub type Many = SharedWatch;
-#[deprecated = "renamed to `ShardCount`"]
-pub type Said = ShardCount;
-#[deprecated = "renamed to `ShardChecker`"]
-pub type Inspector = ShardChecker;

@@ -1,6 +1,7 @@
 //! Parses the ConfigMap keys of Go kube-vip's cloud provider, and selects each namespace's pool.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use kube_vip_types::pools::Pool;
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,16 @@ impl Pools {
             }
             None => Err(Problem::Missing(namespace.to_owned())),
         }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pools.is_empty()
+    }
+
+    /// Whether one of the namespace's own or the global ranges has `address`.
+    pub(super) fn offers(&self, namespace: &str, address: IpAddr) -> bool {
+        let mut candidates = ["cidr", "range"].into_iter().flat_map(|kind| keys(kind, namespace));
+        candidates.any(|key| matches!(self.pools.get(&key), Some(Ok(pool)) if pool.spans(address)))
     }
 
     /// Whether the namespace's Services may share addresses.

@@ -27,6 +27,3 @@ pub use preview::{Preview, preview};
 pub use scope::{CLOUD_PROVIDER_LEASE, Scope};
 #[doc(hidden)]
 pub use usage::PoolUsage;
-
-#[expect(deprecated, reason = "a released path")]
-pub use crate::compat::rights;

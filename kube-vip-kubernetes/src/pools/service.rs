@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::policy::Labels;
 use crate::cache::Cached;
 use crate::objects::Service as Object;
-use crate::services::{Name, boolean, name_of};
+use crate::services::{METALLB, Name, boolean, name_of, sharing_key};
 
 /// The annotation with the Service's addresses.
 const ADDRESSES: &str = "kube-vip.io/loadbalancerIPs";
@@ -27,9 +27,6 @@ const OURS: &str = "kube-vip";
 const OLD_LABEL: &str = "ipam-address";
 /// The finalizer added by Go kube-vip's cloud provider. No other controller would remove it.
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-
-/// The prefixes of MetalLB's annotations, in order of precedence.
-const METALLB: [&str; 2] = ["metallb.io/", "metallb.universe.tf/"];
 
 /// The allocator's cached view of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,12 +66,12 @@ pub(super) struct Sharing {
 }
 
 impl Sharing {
-    /// Reads what the Service needs in order to share an address; `None` without MetalLB's
+    /// Reads what the Service needs in order to share an address; `None` without the
     /// annotation `allow-shared-ip`. With `externalTrafficPolicy: Local`, only Services with the
     /// same selector may share, so that becomes part of the key.
     fn read(object: &Object) -> Option<Self> {
         let spec = &object.spec;
-        let key = metallb_annotation(object, "allow-shared-ip")?;
+        let key = sharing_key(object)?.to_owned();
 
         let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
         let selector = if is_local { spec.selector.clone() } else { Labels::new() };

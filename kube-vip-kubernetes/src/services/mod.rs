@@ -30,6 +30,7 @@ use tokio::sync::watch;
 pub use self::cluster_ip::api_cluster_ip;
 pub use self::endpoints::{Omission, Slice};
 pub use self::estimate::estimate_ports;
+pub(crate) use self::service::{METALLB, sharing_key};
 pub use self::slice_watch::follow_slices;
 pub use self::slices::Slices;
 pub use self::statuses::Statuses;
@@ -91,6 +92,3 @@ where
         None => Api::all(client),
     }
 }
-
-#[deprecated = "renamed to `Omission`"]
-pub type Lack = Omission;

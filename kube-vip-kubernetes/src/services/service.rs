@@ -16,6 +16,11 @@ use crate::objects::{self, LoadBalancerIngress, Service as Object};
 /// The prefix of all kube-vip annotations.
 const PREFIX: &str = "kube-vip.io/";
 
+/// The prefixes of MetalLB's annotations, in order of precedence.
+pub(crate) const METALLB: [&str; 2] = ["metallb.io/", "metallb.universe.tf/"];
+
+const SHARING_KEY: &str = "allow-shared-ip";
+
 /// Annotations that Rust or Go kube-vip write, and that are therefore not reported as unknown.
 const WRITTEN_BY_KUBE_VIP: [&str; 4] =
     ["active-endpoint", "active-endpoint-ipv6", "egress-nftables-table", "from-pool"];
@@ -75,12 +80,13 @@ impl Cached for Service {
         // feature of Cilium's Service proxy the Service uses.
         let manager = status_manager(object).map(|name| (Annotations::STATUS_MANAGER, name));
         let feature = cilium_feature(object).map(|key| (Annotations::PROXY_FEATURE, key));
+        let sharing = sharing_key(object).map(|key| (SHARING_KEY, key));
 
         Some(Self {
             selector: spec.selector.clone().into_iter().collect(),
             uid: object.uid().unwrap_or_default().into(),
             created: object.metadata.creation_timestamp.clone(),
-            annotations: annotations(object).chain(manager).chain(feature).collect(),
+            annotations: annotations(object).chain(manager).chain(feature).chain(sharing).collect(),
             // The names of kube-vip annotations that are not recognised.
             unknown: unknown_annotations(object).take(MAX_UNKNOWN).map(Into::into).collect(),
             class: spec.load_balancer_class.clone(),
@@ -96,6 +102,13 @@ impl Cached for Service {
             families: Families { ipv4: has_family("IPv4"), ipv6: has_family("IPv6") },
         })
     }
+}
+
+/// The annotation `allow-shared-ip`, under kube-vip's prefix or else MetalLB's.
+pub(crate) fn sharing_key(object: &Object) -> Option<&str> {
+    let keys = [PREFIX].into_iter().chain(METALLB).map(|prefix| format!("{prefix}{SHARING_KEY}"));
+    let texts = keys.filter_map(|key| object.annotations().get(&key));
+    texts.map(|text| text.trim()).find(|text| !text.is_empty())
 }
 
 /// The names, without [`PREFIX`], and the values of kube-vip's annotations.

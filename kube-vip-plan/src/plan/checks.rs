@@ -90,12 +90,6 @@ pub fn is_port_left_to_host(balancer: &LoadBalancer, view: &View) -> bool {
     falls_back_to_host(balancer, |check| view.is_unreachable(check))
 }
 
-#[deprecated = "depends on the text of errors; use `is_port_left_to_host`"]
-#[expect(deprecated, reason = "released behaviour")]
-pub fn is_left_to_host(balancer: &LoadBalancer, health: &BTreeMap<Check, Health>) -> bool {
-    falls_back_to_host(balancer, |check| health.get(check).is_some_and(Health::is_unreachable))
-}
-
 /// Whether a load balancer hands its port back to this host's own network stack. It does if it is configured with
 /// [`AllDown::Local`], and `is_unreachable` holds for the health check of every backend.
 fn falls_back_to_host(balancer: &LoadBalancer, is_unreachable: impl Fn(&Check) -> bool) -> bool {

@@ -245,6 +245,7 @@ pub struct Vip {
     pub egress: bool,
     /// No other interface than its own answers for it.
     pub is_confined: bool,
+    pub of_service: bool,
     /// Set if this host owns the VIP.
     pub grant: Option<Grant>,
     /// The owner's id, if known.

@@ -9,7 +9,6 @@ mod backend_paths;
 mod backups;
 mod changes;
 mod checks;
-mod compat;
 mod compose;
 #[doc(hidden)]
 pub mod delivery;
@@ -51,11 +50,7 @@ pub use self::announcements::{Announcement, Announcements};
 pub use self::changes::has_foreign_addresses;
 #[doc(hidden)]
 pub use self::checks::checked_by_connecting;
-#[expect(deprecated, reason = "a released name")]
-pub use self::checks::is_left_to_host;
 pub use self::checks::{check_results, checks, is_port_left_to_host, local_server, unready};
-#[expect(deprecated, reason = "released names")]
-pub use self::compat::{Detour, Last, Through, Way, Ways, sights, standings};
 pub use self::compose::{follow, plan, replan};
 #[doc(inline)]
 pub use self::features::egress;

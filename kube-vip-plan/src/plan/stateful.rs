@@ -8,8 +8,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use kube_vip_config::settings::Datapath;
-
 use super::nodes::{IPV4, IPV6, direct_hop, primary_address};
 use super::{delivery, is_entry, paths};
 use crate::config::{Config, Forwarding, LoadBalancer, Peer, Protocol};
@@ -100,8 +98,7 @@ fn is_auto_forwarded_tcp_or_sctp(balancer: &LoadBalancer) -> bool {
 /// Whether a load balancer uses NAT or the service proxy, instead of forwarding, where a stateful firewall is found.
 /// Requesting the fast datapath overrules that.
 pub(super) fn avoids_stateful_firewalls(view: &View, balancer: &LoadBalancer) -> bool {
-    is_auto_forwarded_tcp_or_sctp(balancer)
-        && delivery::requested_datapath(view, &balancer.name) != Datapath::Fast
+    is_auto_forwarded_tcp_or_sctp(balancer) && !delivery::skips_firewall(view, &balancer.name)
 }
 
 /// Whether a peer's programs answer probes, and no stateful firewall was found in front of it.

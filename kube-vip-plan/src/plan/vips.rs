@@ -81,6 +81,7 @@ fn plan_vip(
         guarded: settings.is_some_and(|settings| settings.guarded),
         // Pods use the VIP as the source address of their outgoing connections.
         egress: settings.is_some_and(|settings| settings.egress),
+        of_service: settings.is_some_and(|settings| settings.of_service),
         has_virtual_mac: config.vips.macvlan(address).is_some(),
         ..Vip::default()
     };

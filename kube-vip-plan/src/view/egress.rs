@@ -30,6 +30,13 @@ pub struct EgressPod {
     pub addresses: BTreeMap<IpAddr, Option<(Mac, u32)>>,
 }
 
+impl EgressPod {
+    /// Whether a Service selects it, and it may be connecting from an address that the kubelet has not reported.
+    pub fn awaits_address(&self) -> bool {
+        !self.services.is_empty() && self.addresses.is_empty()
+    }
+}
+
 /// A set of [port blocks](kube_vip_common::egress).
 pub type Blocks = BTreeSet<u8>;
 

@@ -286,12 +286,6 @@ impl Health {
     /// The first stage of a check. Errors begin with the stage that failed.
     pub const CONNECT: &str = "connect";
 
-    /// Whether the backend is down because it accepts no connections.
-    #[deprecated = "depends on the text of the error; use `View::is_unreachable`"]
-    pub fn is_unreachable(&self) -> bool {
-        !self.up && self.error.as_ref().is_some_and(|error| error.starts_with(Self::CONNECT))
-    }
-
     /// Whether the backend gets no connections because its first check has not finished.
     pub fn is_pending(&self) -> bool {
         let has_enough_results = self.sure;
@@ -515,12 +509,3 @@ impl std::fmt::Debug for Mac {
         std::fmt::Display::fmt(self, f)
     }
 }
-
-#[deprecated = "renamed to `IpForwarding`"]
-pub type Forwards = IpForwarding;
-#[deprecated = "renamed to `ProbeReply`"]
-pub type Answer = ProbeReply;
-#[deprecated = "renamed to `VipRoles`"]
-pub type Standings = VipRoles;
-#[deprecated = "renamed to `VipRole`"]
-pub type Standing = VipRole;

@@ -96,6 +96,3 @@ impl Cluster {
         self.hosts.iter().find(|(_, host)| host.name == name).map(|(node, host)| (*node, host))
     }
 }
-
-#[deprecated = "renamed to `LeaderTerm`"]
-pub type TenureId = LeaderTerm;

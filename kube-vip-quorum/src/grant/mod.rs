@@ -21,14 +21,3 @@ pub use leader::{LeaderState, LeadershipOrigin, MoveError};
 pub use messages::{GrantRequest, GrantResponse, Granted, Held};
 pub use voter::{Voter, Withheld};
 pub use voters::Voters;
-
-#[deprecated = "renamed to `Acknowledgements`"]
-pub type Ledger = Acknowledgements;
-#[deprecated = "renamed to `LeaderState`"]
-pub type Tenure = LeaderState;
-#[deprecated = "renamed to `LeadershipOrigin`"]
-pub type Claim = LeadershipOrigin;
-#[deprecated = "renamed to `GrantRequest`"]
-pub type Ask = GrantRequest;
-#[deprecated = "renamed to `GrantResponse`"]
-pub type Answer = GrantResponse;

@@ -427,18 +427,3 @@ fn caught_up_leader_state<'a>(
 fn random() -> u64 {
     getrandom::u64().unwrap_or(0)
 }
-
-#[deprecated = "renamed to `MemberStatus`"]
-pub type Taking = MemberStatus;
-#[deprecated = "renamed to `NodeStatus`"]
-pub type Standing = NodeStatus;
-#[deprecated = "renamed to `BootstrapProbe`"]
-pub type Lookout = BootstrapProbe;
-#[deprecated = "renamed to `ProbeFuture`"]
-pub type Sighting = ProbeFuture;
-#[deprecated = "renamed to `AdminClient`"]
-pub type Orders = AdminClient;
-#[deprecated = "renamed to `AdminCommand`"]
-pub type Order = AdminCommand;
-#[deprecated = "renamed to `AdminError`"]
-pub type OrderError = AdminError;

@@ -80,12 +80,3 @@ impl Count {
         }
     }
 }
-
-#[deprecated = "renamed to `HealthReporter`"]
-pub type Teller = HealthReporter;
-#[deprecated = "renamed to `HealthAggregator`"]
-pub type Hearing = HealthAggregator;
-#[deprecated = "renamed to `HealthReport`"]
-pub type News = HealthReport;
-#[deprecated = "renamed to `CheckResult`"]
-pub type Sight = CheckResult;

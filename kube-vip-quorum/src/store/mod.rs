@@ -278,6 +278,3 @@ fn write_identity(files: &Files, identity: &Identity) -> Result<(), StoreError> 
     let bytes = serde_json::to_vec(identity).expect("the identity serializes to JSON");
     files.replace(IDENTITY, &record::encode(0, &bytes)).map(drop)
 }
-
-#[deprecated = "renamed to `Corruption`"]
-pub type Damage = Corruption;

@@ -62,10 +62,3 @@ impl Protection {
         }
     }
 }
-
-#[deprecated = "renamed to `ResponseFuture`"]
-pub type Answering = ResponseFuture;
-#[deprecated = "renamed to `MAX_APP_MESSAGE`"]
-pub const MAX_ASIDE: usize = MAX_APP_MESSAGE;
-#[deprecated = "renamed to `TrustedKeys`"]
-pub type Listed = TrustedKeys;

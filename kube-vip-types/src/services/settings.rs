@@ -10,6 +10,7 @@ pub(super) enum Kind {
 
 pub(super) const TABLE: &[(&str, Kind)] = &[
     ("allow-reconcile-without-endpoints", Switch),
+    ("allow-shared-ip", Text),
     ("announce-only", Switch),
     ("bgp-communities", Text),
     ("bgp-local-pref", Text),

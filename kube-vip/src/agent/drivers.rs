@@ -69,7 +69,7 @@ fn link_announcer(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announce
     let fence = dataplane.fence();
 
     // Counting the announcements would keep an entry for every VIP that was ever announced.
-    Ok(LinkAnnouncer::new(socket, move |vip| fence.may_announce(vip)).without_counts())
+    Ok(LinkAnnouncer::new(socket, move |vip| fence.may_announce(vip)))
 }
 
 impl Drivers {

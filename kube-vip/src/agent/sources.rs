@@ -23,8 +23,9 @@ use crate::sources::links::{self, Links};
 use crate::sources::neighbours::{self, Hops};
 use crate::sources::probes::saved::SavedPaths;
 use crate::sources::probes::{self, Notifier};
+use crate::sources::routes;
+use crate::sources::routes::unrouted::{self, Unrouted};
 use crate::sources::service_proxy;
-use crate::sources::unrouted::{self, Unrouted};
 use crate::view::firewall::Firewall;
 use crate::view::{DeadLinks, Hop, Probe, Probes, StatefulPaths, Targets, View};
 
@@ -169,7 +170,7 @@ impl Sources {
     }
 
     pub(super) async fn watch_routes(&mut self) -> anyhow::Result<()> {
-        self.unrouted = unrouted::follow().await?;
+        self.unrouted = routes::follow(unrouted::read).await?;
         Ok(())
     }
 

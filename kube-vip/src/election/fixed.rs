@@ -128,6 +128,3 @@ async fn renew_periodically(
         }
     }
 }
-
-#[deprecated = "renamed to `RENEW_INTERVAL`"]
-pub const EXTENSION: Duration = RENEW_INTERVAL;

@@ -20,6 +20,3 @@ mod watchdog;
 pub use interface::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
 pub(crate) use secret::load_credentials as protection;
 pub(crate) use watchdog::STALL_TIMEOUT;
-
-#[deprecated = "renamed to `LoopIteration`"]
-pub type Turn = LoopIteration;

@@ -1,19 +1,20 @@
 //! The optional features. Each is a folder that implements [`Feature`]; its pure part is in the plan crate.
 
 mod datapath;
-pub mod dhcp;
-pub mod egress;
+pub(crate) mod dhcp;
+pub(crate) mod egress;
 mod events;
 mod follow_pods;
 mod interface;
-pub mod mirror;
+pub(crate) mod mirror;
+mod node_protection;
 mod pod_redirects;
 mod pools;
 mod slow_start;
-pub mod sublinks;
-pub mod upnp;
+pub(crate) mod sublinks;
+pub(crate) mod upnp;
 mod vip_routes;
-pub mod wireguard;
+pub(crate) mod wireguard;
 
 use anyhow::Result;
 

@@ -1,7 +1,7 @@
 //! The limit on locked memory, which Linux before 5.11 charges eBPF maps and programs to.
 
-use std::fs;
-
+use aya::programs::ProgramType;
+use aya::sys::{BpfHelper, is_helper_supported};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 
 /// Lifts `RLIMIT_MEMLOCK` if this kernel charges eBPF maps to it. Without `CAP_SYS_RESOURCE` that fails, and the limit
@@ -20,12 +20,13 @@ pub(crate) fn raise_limit() {
 /// Returns the limit on locked memory in bytes, if there is one and it applies to eBPF, as it does before Linux 5.11.
 pub(crate) fn binding_limit() -> Option<libc::rlim_t> {
     let (soft, _) = getrlimit(Resource::RLIMIT_MEMLOCK).ok()?;
-    let is_binding = soft != RLIM_INFINITY && kernel_version()? < (5, 11);
-    is_binding.then_some(soft)
-}
+    if soft == RLIM_INFINITY {
+        return None;
+    }
 
-fn kernel_version() -> Option<(u32, u32)> {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
-    let mut numbers = release.split(|character: char| !character.is_ascii_digit());
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    // This helper came with the change to cgroup accounting, so backports have both or neither.
+    let is_recent =
+        is_helper_supported(ProgramType::SocketFilter, BpfHelper::BPF_FUNC_ktime_get_coarse_ns)
+            .ok()?;
+    (!is_recent).then_some(soft)
 }

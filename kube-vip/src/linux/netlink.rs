@@ -36,7 +36,7 @@ pub(crate) const LOOPBACK: u32 = 1;
 
 /// A failed netlink request.
 #[derive(Debug, thiserror::Error)]
-pub enum NetlinkError {
+pub(crate) enum NetlinkError {
     #[error("failed to open a netlink socket for {purpose}: {cause}")]
     Open { purpose: &'static str, cause: io::Error },
     /// The kernel returned an error.
@@ -60,7 +60,7 @@ impl NetlinkError {
     }
 
     /// The kernel's error number, if it gave one.
-    pub fn errno(&self) -> Option<i32> {
+    pub(crate) fn errno(&self) -> Option<i32> {
         match self {
             Self::Open { cause, .. } | Self::Refused { cause, .. } => cause.raw_os_error(),
             Self::NoAnswer { .. } => None,

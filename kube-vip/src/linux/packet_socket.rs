@@ -14,7 +14,7 @@ use tokio::io::unix::AsyncFd;
 use super::poll::poll as register_with_runtime;
 
 /// A sink for Ethernet frames.
-pub trait Wire: Send {
+pub(crate) trait Wire: Send {
     /// Sends one frame without blocking.
     fn send(&mut self, interface: u32, frame: &[u8]) -> io::Result<()>;
 }
@@ -42,11 +42,11 @@ const ARP_AND_ND_FILTER: [SockFilter; 10] = {
 
 /// A raw socket for all interfaces. It is unbound, so that one interface going down causes no error for the others.
 #[derive(Debug)]
-pub struct PacketSocket(Socket);
+pub(crate) struct PacketSocket(Socket);
 
 impl PacketSocket {
     /// Opens it in the network namespace of the calling thread; needs `CAP_NET_RAW`.
-    pub fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         // Protocol 0: nothing is ever received (packet(7)).
         Socket::new(Domain::PACKET, Type::RAW, None).map(Self)
     }
@@ -56,7 +56,7 @@ impl PacketSocket {
     /// The programs drop the agent's ARP and NDP announcements for any VIP whose lease has expired, so that a stalled
     /// agent cannot claim it. Without the priority, they could take the frames for those of another load balancer that
     /// has taken over the host, and let them through.
-    pub fn open_fenced() -> io::Result<Self> {
+    pub(crate) fn open_fenced() -> io::Result<Self> {
         let socket = Self::open()?;
         // This fails without `CAP_NET_ADMIN`. The frames are then treated like those of any other process.
         let _ = socket.0.set_priority(AGENT_PRIORITY);
@@ -64,14 +64,14 @@ impl PacketSocket {
     }
 
     /// Opens a socket that also receives all frames on all interfaces, in both directions.
-    pub fn open_listening() -> io::Result<Self> {
+    pub(crate) fn open_listening() -> io::Result<Self> {
         let everything = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
         Socket::new(Domain::PACKET, Type::RAW, Some(everything)).map(Self)
     }
 
     /// Opens a socket that receives only the frames with which a host can claim an address: ARP, and neighbour
     /// solicitations and advertisements.
-    pub fn open_for_claims() -> io::Result<Self> {
+    pub(crate) fn open_for_claims() -> io::Result<Self> {
         let socket = Self::open_listening()?;
         socket.0.attach_filter(&ARP_AND_ND_FILTER)?;
         Ok(socket)
@@ -95,7 +95,7 @@ impl PacketSocket {
     }
 
     /// Receives a frame, truncated to the buffer; `None` on timeout.
-    pub fn receive<'a>(
+    pub(crate) fn receive<'a>(
         &self,
         buffer: &'a mut [u8],
         within: Duration,

@@ -7,7 +7,7 @@ const USER_HZ: f64 = 100.0;
 
 /// Resource usage of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Usage {
+pub(crate) struct Usage {
     /// Seconds of CPU time, in user space and in the kernel.
     pub cpu: f64,
     /// Bytes of memory that are resident.
@@ -23,7 +23,7 @@ pub struct Usage {
 }
 
 /// Reads the current resource usage. Unavailable values are zero.
-pub fn usage() -> Usage {
+pub(crate) fn usage() -> Usage {
     let open_files = open_files();
     let [stat, status, limits, system] =
         ["/proc/self/stat", "/proc/self/status", "/proc/self/limits", "/proc/stat"]

@@ -12,7 +12,7 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
 
 /// Overrides the runtime directory, for hosts without a writable `/run`.
-pub const RUN_DIR_VARIABLE: &str = "KUBE_VIP_RUN_DIR";
+pub(crate) const RUN_DIR_VARIABLE: &str = "KUBE_VIP_RUN_DIR";
 
 /// The default runtime directory.
 pub(crate) const DEFAULT_RUN_DIR: &str = "/run/kube-vip";
@@ -24,7 +24,7 @@ pub(crate) const SHARED_MEMORY: &str = "/dev/shm/kube-vip";
 const GROUP_AND_OTHERS: u32 = 0o077;
 
 /// The directory for the sockets and locks of all instances on this host.
-pub fn run_dir() -> PathBuf {
+pub(crate) fn run_dir() -> PathBuf {
     match std::env::var_os(RUN_DIR_VARIABLE) {
         Some(dir) if !dir.is_empty() => dir.into(),
         _ => choose(is_read_only).into(),

@@ -34,7 +34,7 @@ const CHECKSUM_LENGTH: usize = 65;
 
 /// One file of an instance. All methods block.
 #[derive(Clone, Debug)]
-pub struct StateFile {
+pub(crate) struct StateFile {
     path: PathBuf,
     scope: String,
 }
@@ -42,7 +42,7 @@ pub struct StateFile {
 /// Why a state file cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum StateFileError {
+pub(crate) enum StateFileError {
     #[error("it does not exist")]
     Missing,
     #[error("it is not a regular file that only this user can access")]
@@ -73,11 +73,11 @@ struct Header {
 impl StateFile {
     /// `instance` must contain no dot. `scope` describes the settings that the content depends on; a file with
     /// another scope is not read.
-    pub fn new(dir: &Path, instance: &str, name: &str, scope: &str) -> Self {
+    pub(crate) fn new(dir: &Path, instance: &str, name: &str, scope: &str) -> Self {
         Self { path: dir.join(format!("{instance}.{name}{SUFFIX}")), scope: scope.to_owned() }
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
@@ -85,7 +85,7 @@ impl StateFile {
     ///
     /// # Errors
     /// The directory is read-only or full. The previous file is then removed if possible, because it is outdated.
-    pub fn write(&self, value: &impl Serialize) -> io::Result<()> {
+    pub(crate) fn write(&self, value: &impl Serialize) -> io::Result<()> {
         self.write_with(|out| out.write_all(&serde_json::to_vec(value)?))
     }
 
@@ -93,7 +93,7 @@ impl StateFile {
     ///
     /// # Errors
     /// The directory is read-only or full. The previous file is then removed if possible, because it is outdated.
-    pub fn write_with(
+    pub(crate) fn write_with(
         &self,
         content: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
@@ -142,7 +142,7 @@ impl StateFile {
     /// # Errors
     /// The file is missing, corrupt, accessible to other users, from an earlier boot, or was written for other
     /// settings.
-    pub fn read<T: DeserializeOwned>(&self) -> Result<(T, Duration), StateFileError> {
+    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<(T, Duration), StateFileError> {
         let (content, age) = self.read_bytes()?;
         Ok((serde_json::from_slice(&content).map_err(|_| StateFileError::Corrupt)?, age))
     }
@@ -152,7 +152,7 @@ impl StateFile {
     /// # Errors
     /// The file must be ignored, because it is missing, corrupt, accessible to other users, from an earlier boot, or
     /// was written for other settings (`scope`).
-    pub fn read_bytes(&self) -> Result<(Vec<u8>, Duration), StateFileError> {
+    pub(crate) fn read_bytes(&self) -> Result<(Vec<u8>, Duration), StateFileError> {
         let mut file = open_private_file(&self.path)?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;

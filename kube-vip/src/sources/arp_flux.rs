@@ -28,7 +28,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The inputs of an ARP flux probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FluxProbe {
+pub(crate) struct FluxProbe {
     /// The local address to probe for.
     address: Option<IpAddr>,
     /// Index and MAC address of each uplink with a carrier.
@@ -45,7 +45,7 @@ impl FluxProbe {
     /// uplink.
     ///
     /// `uplinks` names the interfaces on which clients' traffic should arrive.
-    pub fn of(uplinks: &[&String], links: &Links) -> Self {
+    pub(crate) fn of(uplinks: &[&String], links: &Links) -> Self {
         let uplinks: Vec<&Link> = uplinks.iter().filter_map(|name| links.get(*name)).collect();
 
         let mut possible_responders = BTreeMap::new();
@@ -114,7 +114,7 @@ fn may_answer(link: &Link, uplinks: &[&Link]) -> bool {
 
 /// Spawns a task that probes for ARP flux whenever `inputs` changes. The returned channel has the names of the other
 /// interfaces that answer ARP on an uplink's segment.
-pub fn follow(mut inputs: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet<String>> {
+pub(crate) fn follow(mut inputs: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet<String>> {
     let (found, receiver) = watch::channel(BTreeSet::new());
     tokio::spawn(async move {
         let mut next_change = inputs.changed().await;
@@ -166,9 +166,6 @@ async fn probe_once(inputs: FluxProbe) -> BTreeSet<String> {
         BTreeSet::new()
     })
 }
-
-#[deprecated = "renamed to `FluxProbe`"]
-pub type Question = FluxProbe;
 
 #[cfg(test)]
 mod tests {

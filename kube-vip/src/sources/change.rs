@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use crate::config::{Config, ConfigError, LoadBalancer, ServicePorts, TransportAddr};
 
 /// An initial configuration and a stream of updates.
-pub struct Source {
+pub(crate) struct Source {
     /// The source's name in messages.
     pub name: String,
     pub config: Config,
@@ -18,7 +18,7 @@ pub struct Source {
 
 /// A configuration update.
 #[derive(Debug)]
-pub enum Change {
+pub(crate) enum Change {
     /// Replaces the configuration and all Service ports.
     All(Box<Config>, ServicePorts),
     /// Only the backends of these Service ports have changed.

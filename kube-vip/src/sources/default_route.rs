@@ -6,7 +6,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use crate::linux::netlink::{NetlinkError, Requests};
 
 /// The interface index of the IPv4 default route, or else the IPv6 one. `None` if neither exists.
-pub async fn interface() -> Result<Option<u32>, NetlinkError> {
+pub(crate) async fn interface() -> Result<Option<u32>, NetlinkError> {
     let requests = Requests::open()?;
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut query = RouteMessage::default();

@@ -30,14 +30,14 @@ const MAX_LOOKUPS: usize = 128;
 const MAX_LOOKUPS_PER_NAMESPACE: usize = 8;
 
 /// The names to resolve, each with the requesting namespace, or `None` if it comes from the settings.
-pub type Wanted = BTreeMap<String, Option<Arc<str>>>;
+pub(crate) type Wanted = BTreeMap<String, Option<Arc<str>>>;
 
 /// The current result for each DNS name.
-pub type Names = BTreeMap<String, Resolution>;
+pub(crate) type Names = BTreeMap<String, Resolution>;
 
 /// The result of resolving a name; empty until the first lookup completes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Resolution {
+pub(crate) struct Resolution {
     /// The name's addresses, including recently removed ones.
     pub addresses: Vec<IpAddr>,
     /// The error of the last lookup, if it failed.
@@ -46,7 +46,7 @@ pub struct Resolution {
 
 /// Spawns a task that resolves the `wanted` DNS names periodically, and returns a channel with the latest result for
 /// each. The task ends when either channel closes.
-pub fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Receiver<Names> {
+pub(crate) fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Receiver<Names> {
     let (names, receiver) = watch::channel(Names::new());
     let mut resolvers = Resolvers {
         mode,

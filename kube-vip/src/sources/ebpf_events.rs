@@ -15,18 +15,6 @@ use crate::drivers::dataplane::{event, poll};
 use crate::status::history::conflicts::Claim;
 use crate::view::Mac;
 
-/// Dispatches eBPF events: address conflicts to `claims`, NAT clients with a new MAC address to `moved`, and the rest
-/// to the log.
-pub async fn listen(
-    events: RingBuf<MapData>,
-    claims: mpsc::Sender<Claim>,
-    moved: mpsc::Sender<IpAddr>,
-) {
-    // Nothing waits on this, so the events about backends that refuse a connection are ignored.
-    let backend_refused = Arc::default();
-    dispatch(events, claims, moved, backend_refused).await;
-}
-
 /// Reads the events of the eBPF programs and passes them on: address conflicts to `claims`, NAT clients with a new MAC
 /// address to `moved`, and most others to the log.
 ///

@@ -24,7 +24,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns a channel that becomes true once a service proxy, such as kube-proxy, is detected on this node. It then
 /// stays true, because the proxy's rules outlive its restarts.
-pub fn follow(server: Access) -> watch::Receiver<bool> {
+pub(crate) fn follow(server: Access) -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
         // The result is saved for restarts, because a proxy without a health port is detected only through the API

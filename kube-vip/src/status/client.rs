@@ -31,7 +31,7 @@ const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
 /// A failed control socket request.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub(crate) enum RequestError {
     #[error(
         "no kube-vip agent answers at {}: is it running? (kube-vip start -c FILE){}",
         path.display(), other_instances_hint(others)
@@ -65,7 +65,7 @@ fn other_instances_hint(others: &[String]) -> String {
 }
 
 /// Fetches the status of a local instance.
-pub fn fetch(dir: &Path, instance: &str) -> Result<Status, RequestError> {
+pub(crate) fn fetch(dir: &Path, instance: &str) -> Result<Status, RequestError> {
     fetch_service(dir, instance, None)
 }
 
@@ -90,7 +90,7 @@ fn parse_brief(answer: ResponseReader) -> serde_json::Result<Option<Brief>> {
 }
 
 /// Fetches the status, limited to `service` if given. An unknown Service is an error.
-pub fn fetch_service(
+pub(crate) fn fetch_service(
     dir: &Path,
     instance: &str,
     service: Option<&str>,
@@ -103,7 +103,7 @@ pub fn fetch_service(
 
 /// Fetches the status, limited to `service` if given, and streams it to `out` as JSON. Fails if the agent cannot be
 /// reached or refuses the request.
-pub fn copy_json(
+pub(crate) fn copy_json(
     dir: &Path,
     instance: &str,
     service: Option<&str>,
@@ -120,7 +120,7 @@ fn status_request(service: Option<&str>) -> Request {
 }
 
 /// Returns the time since the instance's last main loop heartbeat; `None` if no agent is listening.
-pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, RequestError> {
+pub(crate) fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, RequestError> {
     match send_request(dir, instance, &Request::Silence, IO_TIMEOUT) {
         Ok(Answer::Silence(time)) => Ok(Some(time)),
         Err(RequestError::NoAgent { .. }) => Ok(None),
@@ -130,7 +130,7 @@ pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, RequestEr
 }
 
 /// Sends an admin command to the quorum leader through a local instance.
-pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), RequestError> {
+pub(crate) fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), RequestError> {
     match send_request(dir, instance, &Request::Order(order), COMMAND_TIMEOUT)? {
         Answer::Ordered(result) => Ok(result?),
         answer => Err(unexpected_response(dir, instance, answer)),
@@ -138,7 +138,10 @@ pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), Requ
 }
 
 /// Asks a running instance to diagnose its host, network and cluster, and returns the problems that it finds.
-pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>, RequestError> {
+pub(crate) fn fetch_findings(
+    dir: &Path,
+    instance: &str,
+) -> Result<Vec<super::Finding>, RequestError> {
     match send_request(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
         Answer::Findings(findings) => Ok(findings),
         answer => Err(unexpected_response(dir, instance, answer)),
@@ -296,7 +299,7 @@ fn write_request(
 }
 
 /// The names of the instances that run on this host: those whose control socket accepts a connection.
-pub fn instances(dir: &Path) -> Vec<String> {
+pub(crate) fn instances(dir: &Path) -> Vec<String> {
     let exclude_none = "";
     let mut all = other_instances(dir, exclude_none);
     all.retain(|name| UnixStream::connect(path(dir, name)).is_ok());

@@ -19,7 +19,7 @@ const GREEN: u8 = 32;
 
 /// Table rendering options.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Style {
+pub(crate) struct Style {
     /// More columns, all rows, counters and notices.
     pub wide: bool,
     /// Use ANSI colours.

@@ -14,7 +14,7 @@ const SEPARATOR: &str =
 
 /// Renders the agent's configuration and state as a text report, section by section. `manager` is `None` outside
 /// Kubernetes.
-pub fn dump(status: &Status, manager: Option<&Manager>) -> String {
+pub(crate) fn dump(status: &Status, manager: Option<&Manager>) -> String {
     let control_plane = manager.and_then(|manager| manager.control_plane.as_ref());
 
     let mut dump = Dump { text: String::new() };

@@ -50,7 +50,7 @@ pub(crate) async fn offload<T: Send + 'static>(
 }
 
 /// A query from an HTTP handler to the agent.
-pub enum HttpQuery {
+pub(crate) enum HttpQuery {
     /// The full status, for metrics.
     Status(oneshot::Sender<Status>),
     /// Liveness and readiness.
@@ -61,7 +61,7 @@ pub enum HttpQuery {
 
 /// The result of the liveness and readiness checks. `None` means passed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AgentHealth {
+pub(crate) struct AgentHealth {
     /// Why the data plane is unhealthy.
     pub broken: Option<String>,
     /// Why this host is not ready.
@@ -122,7 +122,7 @@ impl Drop for Listener {
 }
 
 /// The HTTP listeners. Dropping this closes them.
-pub struct HttpServer {
+pub(crate) struct HttpServer {
     handler: Handler,
     listeners: BTreeMap<SocketAddr, Listener>,
     /// Bind errors by address.
@@ -132,7 +132,7 @@ pub struct HttpServer {
 impl HttpServer {
     /// Creates a server without listeners. The main loop counts as stalled once its `heartbeat` is older than
     /// `stall_timeout`.
-    pub fn new(
+    pub(crate) fn new(
         queries: mpsc::Sender<HttpQuery>,
         heartbeat: watch::Receiver<Instant>,
         stall_timeout: Duration,
@@ -143,7 +143,7 @@ impl HttpServer {
 
     /// Opens and closes listeners to match the configuration. Returns the bind errors; the next call retries those
     /// addresses.
-    pub fn apply(&mut self, config: &Config) -> Vec<String> {
+    pub(crate) fn apply(&mut self, config: &Config) -> Vec<String> {
         self.listen(config.health_check_port, config.prometheus_server, config.prometheus_details)
     }
 

@@ -21,7 +21,7 @@ use crate::linux::run_dir;
 use crate::linux::run_dir::{DEFAULT_RUN_DIR, SHARED_MEMORY};
 
 #[derive(Debug, thiserror::Error)]
-pub enum LockError {
+pub(crate) enum LockError {
     /// Another process uses the instance name.
     #[error(
         "instance {instance:?} is already running on this host ({holder}): stop it, or give \
@@ -40,7 +40,7 @@ pub enum LockError {
 
 /// The lock holder, as recorded in the lock file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Holder {
+pub(crate) struct Holder {
     /// The instance name; empty if the file has none.
     pub instance: String,
     pub pid: Option<u32>,
@@ -58,7 +58,7 @@ impl std::fmt::Display for Holder {
 
 /// A lock on the instance name, held until dropped.
 #[derive(Debug)]
-pub struct InstanceLock {
+pub(crate) struct InstanceLock {
     // Dropped first, because the next holder of the file lock checks this socket.
     _marker: Option<Socket>,
     _lock: Lock,
@@ -69,7 +69,7 @@ impl InstanceLock {
     ///
     /// It takes a file lock, and also binds an abstract Unix socket (the marker), which containers that do not share
     /// `dir` can see too.
-    pub fn acquire(dir: &Path, instance: &str) -> Result<Self, LockError> {
+    pub(crate) fn acquire(dir: &Path, instance: &str) -> Result<Self, LockError> {
         let path = dir.join(format!("{instance}.lock"));
         let lock = match Lock::acquire(path.clone(), Some(instance))? {
             Ok(lock) => lock,
@@ -186,7 +186,7 @@ const MAX_LOCKS_WITH_HOLDER: usize = 256;
 
 /// Locks on the instance's VIPs, held until dropped.
 #[derive(Debug)]
-pub struct VipLocks {
+pub(crate) struct VipLocks {
     dir: PathBuf,
     instance: String,
     held: BTreeMap<IpAddr, Lock>,
@@ -194,7 +194,7 @@ pub struct VipLocks {
 
 impl VipLocks {
     /// Locks all of the VIPs, or none on error.
-    pub fn acquire(
+    pub(crate) fn acquire(
         dir: &Path,
         instance: &str,
         vips: impl IntoIterator<Item = IpAddr>,
@@ -206,7 +206,10 @@ impl VipLocks {
     }
 
     /// Locks the new VIPs, then unlocks those no longer listed. Changes nothing on error.
-    pub fn change(&mut self, vips: impl IntoIterator<Item = IpAddr>) -> Result<(), LockError> {
+    pub(crate) fn change(
+        &mut self,
+        vips: impl IntoIterator<Item = IpAddr>,
+    ) -> Result<(), LockError> {
         let wanted: BTreeSet<IpAddr> = vips.into_iter().collect();
 
         // If one lock fails, those taken so far are dropped, and thus released.
@@ -225,7 +228,7 @@ impl VipLocks {
     }
 
     /// Locks one more VIP. The next [change](Self::change) unlocks it unless it is listed there.
-    pub fn take(&mut self, vip: IpAddr) -> Result<(), LockError> {
+    pub(crate) fn take(&mut self, vip: IpAddr) -> Result<(), LockError> {
         if !self.held.contains_key(&vip) {
             let lock = self.lock(vip, self.held.len())?;
             self.held.insert(vip, lock);
@@ -233,7 +236,7 @@ impl VipLocks {
         Ok(())
     }
 
-    pub fn release(&mut self, vip: &IpAddr) {
+    pub(crate) fn release(&mut self, vip: &IpAddr) {
         self.held.remove(vip);
     }
 
@@ -253,8 +256,8 @@ impl VipLocks {
         }
     }
 
-    /// The VIPs that are held.
-    pub fn vips(&self) -> impl Iterator<Item = IpAddr> {
+    #[cfg(test)]
+    pub(crate) fn vips(&self) -> impl Iterator<Item = IpAddr> {
         self.held.keys().copied()
     }
 }

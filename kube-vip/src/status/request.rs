@@ -12,7 +12,7 @@ use super::stream::LongStatus;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Request {
+pub(crate) enum Request {
     Status,
     /// The status of one Service: `NAMESPACE/NAME`, or `NAME` in any namespace.
     Service(String),
@@ -27,7 +27,7 @@ pub enum Request {
 /// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Answer {
+pub(crate) enum Answer {
     Status(Box<Status>),
     /// Time since the main loop's last heartbeat.
     Silence(Duration),
@@ -39,7 +39,7 @@ pub enum Answer {
 }
 
 /// An immediate, deferred or streamed response.
-pub enum Reply {
+pub(crate) enum Reply {
     Now(Answer),
     Later(Pin<Box<dyn Future<Output = Answer> + Send>>),
     /// [`Answer::Status`], streamed in chunks.

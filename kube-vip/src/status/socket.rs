@@ -27,7 +27,7 @@ const REQUEST_QUEUE_LEN: usize = 16;
 
 /// The socket could not be set up.
 #[derive(Debug, thiserror::Error)]
-pub enum SocketError {
+pub(crate) enum SocketError {
     /// Another process is listening on the socket.
     #[error(
         "another agent (pid {pid}) answers at {}: stop it, \
@@ -45,7 +45,7 @@ pub enum SocketError {
 
 /// The listening control socket. Its file is removed on drop.
 #[derive(Debug)]
-pub struct AgentSocket {
+pub(crate) struct AgentSocket {
     listener: UnixListener,
     path: PathBuf,
     file_id: FileId,
@@ -61,7 +61,7 @@ struct FileId {
 impl AgentSocket {
     /// Creates the instance's control socket, which only root may use. Fails if a running agent answers there; a socket
     /// that a dead agent has left is replaced.
-    pub async fn bind(dir: &Path, instance: &str) -> Result<Self, SocketError> {
+    pub(crate) async fn bind(dir: &Path, instance: &str) -> Result<Self, SocketError> {
         let path = path(dir, instance);
         if let Ok(other_agent) = UnixStream::connect(&path).await {
             let credentials = other_agent.peer_cred().ok();
@@ -95,7 +95,7 @@ impl AgentSocket {
     ///
     /// `reply` is called for one request at a time. A reply that it defers is completed concurrently with later
     /// requests.
-    pub async fn serve<F>(&self, reply: impl FnMut(Request) -> F)
+    pub(crate) async fn serve<F>(&self, reply: impl FnMut(Request) -> F)
     where
         F: Future<Output = Reply>,
     {

@@ -17,7 +17,7 @@ const SYSCTL_RECORD_SUFFIX: &str = ".forwarding";
 
 /// Lists the instances that have left a socket, a lock or a sysctl record behind in `dir`, whether or not they still
 /// run.
-pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
+pub(crate) fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for path in files(dir)? {
         let Some(name) = instance_of(&path) else { continue };
@@ -48,7 +48,10 @@ fn instance_of(path: &Path) -> Option<String> {
 }
 
 /// Removes a stopped instance's socket and VIP locks. Returns the result for each file.
-pub fn remove_left(dir: &Path, instance: &str) -> io::Result<Vec<(PathBuf, Result<(), String>)>> {
+pub(crate) fn remove_left(
+    dir: &Path,
+    instance: &str,
+) -> io::Result<Vec<(PathBuf, Result<(), String>)>> {
     let mut results = Vec::new();
     for path in files(dir)? {
         let result = if path == socket::path(dir, instance) {

@@ -22,10 +22,10 @@ const EMPTY_LISTS: &str = r#""vips":[],"services":[],"frontends":[]"#;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A list streamed in chunks.
-pub type Parts<T> = BoxStream<'static, Vec<T>>;
+pub(crate) type Parts<T> = BoxStream<'static, Vec<T>>;
 
 /// A [`Status`] whose long lists are built lazily.
-pub struct LongStatus {
+pub(crate) struct LongStatus {
     /// The status with empty `vips`, `services` and `frontends`.
     pub head: Status,
     pub vips: Parts<VipStatus>,

@@ -23,7 +23,8 @@ pools: {}
 #  default: 192.168.0.200-192.168.0.220
 #  dmz: {addresses: [10.0.8.0/28], autoAssign: false, nodes: role=edge}
 
-# Any variable of docs/settings.md. The standard profile sets `svc_takeover` to "false" unless you set it.
+# Any variable of docs/settings.md. Unless you set them, the standard profile sets `svc_takeover` to "false" and
+# `svc_protect_node` to "true".
 env:
   # Default: the interface of the default route.
   vip_interface: ""

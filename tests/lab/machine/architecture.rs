@@ -14,7 +14,7 @@ impl Architecture {
     /// Parses the suffix of a kernel name such as `6.12-arm64`.
     pub(super) fn of(kernel: &str) -> Result<Self> {
         match kernel.split('-').nth(1) {
-            None => Ok(Self::Amd64),
+            None | Some("amd64") => Ok(Self::Amd64),
             Some("arm64") => Ok(Self::Arm64),
             Some("armv7") => Ok(Self::Armv7),
             Some(other) => bail!("unsupported architecture {other}"),

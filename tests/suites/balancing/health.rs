@@ -257,7 +257,7 @@ fn the_all_down_policy_keeps_refuses_or_drops() -> Result<()> {
     };
     Cluster::run(
         2,
-        |lab| set(lab, &[]),
+        |lab| set(lab, &["allDown: keep"]),
         |cluster| {
             cluster.servers.clear();
             for agent in cluster.agents.all() {
@@ -287,7 +287,7 @@ fn the_all_down_policy_keeps_refuses_or_drops() -> Result<()> {
             // The backend's own kernel refuses.
             ensure!(clients(cluster)? == [Attempt::Refused; 2]);
             for (settings, expected, counter) in [
-                (&["allDown: refuse"][..], Attempt::Refused, "no_backend_reset"),
+                (&[][..], Attempt::Refused, "no_backend_reset"),
                 (&["allDown: refuse", "noBackend: drop"], Attempt::Silence, "no_backend_dropped"),
             ] {
                 for agent in cluster.agents.all() {

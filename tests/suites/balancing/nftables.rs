@@ -585,3 +585,43 @@ fn an_advertised_default_route_survives_forwarding_or_is_named() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_host_forwards_only_the_connections_that_it_balances() -> Result<()> {
+    let lab = Lab::bridge(3, 1)?;
+    lab.host("n1").shell("sysctl -w net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0")?;
+    let balancers = [web_on(&[lab.host("n2")], 80)];
+
+    Site::on(lab, &balancers, &without_programs())?.explain(|site| {
+        let [router, server, client] = ["n1", "n2", "c1"].map(|name| site.lab.host(name).clone());
+        router.shell(
+            "sysctl -w net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0",
+        )?;
+        for vip in VIPS {
+            client.shell(&format!(
+                "ip route add {} via {}",
+                server.address_like(vip),
+                router.address_like(vip)
+            ))?;
+        }
+
+        let expect_only_balanced = || {
+            for vip in VIPS {
+                Connection::open(&client, (vip, 80).into())?.who()?;
+                let direct = (server.address_like(vip), BACKEND_PORT).into();
+                // IPv6 redirects cannot be turned off.
+                client.shell("ip -6 route flush cache")?;
+                let attempt = Attempt::to(&client, direct, Duration::from_millis(500))?;
+                ensure!(attempt == Attempt::Silence, "{direct}: {attempt:?}");
+            }
+            Ok(())
+        };
+        eventually(TIMEOUT, "the filter", expect_only_balanced)?;
+        router.shell("nft delete table ip kube-vip-default.forwarding")?;
+        eventually(2 * TIMEOUT, "the restored filter", expect_only_balanced)?;
+
+        site.n1().stop()?;
+        ensure!(!router.shell("nft list tables")?.contains("forwarding"), "the filter has stayed");
+        Ok(())
+    })
+}

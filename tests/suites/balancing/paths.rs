@@ -111,7 +111,9 @@ fn secured_ports_get_tunnels_before_and_after_failover() -> Result<()> {
 #[test]
 fn a_path_degrades_step_by_step_and_recovers() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
-    let adapt = |config: &mut lab::Config| config.extra = "prometheusServer: \":2112\"\n".into();
+    let adapt = |config: &mut lab::Config| {
+        config.extra = "prometheusServer: \":2112\"\nprometheusDetails: true\n".into();
+    };
     let balancers = web(&lab);
     Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?.explain(|cluster| {
         let expect_metric = |cluster: &Cluster, value: u8| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lab::clients::Clients;
 use lab::{
-    Agent, Client, Kubernetes, Lab, OwnerPoller, Server, Services, VIPS, ask_by_datagram,
+    Agent, Burst, Client, Kubernetes, Lab, OwnerPoller, Server, Services, VIPS, ask_by_datagram,
     eventually, expect_one_answer,
 };
 use serde_json::json;
@@ -169,9 +169,18 @@ pub(super) fn absent_agent(cluster: &mut Services) -> Result<()> {
 
     cluster.agent(node).stop()?;
     sleep(Duration::from_secs(30));
-    cluster.agent(&owner).wait_until("a delegated port", |status| {
-        status["services"].to_string().contains("LeftToKubeProxy")
-    })?;
+    let new_pod = cluster.run_pod(node, "web")?;
+    sleep(SETTLE_TIME);
+    for address in web() {
+        for report in [
+            cluster.client.connect(Burst::new((address, 80), 40))?,
+            cluster.client.send(Burst::new((address, 80), 40))?,
+        ] {
+            report.expect_all(40)?;
+            report.expect_client(cluster.client.host().address_like(address))?;
+            ensure!(!report.by_host.contains_key(&new_pod), "{report}");
+        }
+    }
     let meanwhile = Clients::start(&cluster.client, &web(), 80)?;
 
     cluster.agent(&owner).restart()?;

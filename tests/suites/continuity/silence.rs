@@ -101,6 +101,8 @@ pub(super) fn death_beside_absent_agent(cluster: &mut Services) -> Result<()> {
 
     cluster.agent(absent).stop()?;
     cluster.agent(absent).cli(&["cleanup"])?;
+    // An owner that has never seen an agent there leaves the port to the proxy.
+    cluster.agent(&owner).restart()?;
     super::expect_proxied(cluster)?;
     let clients = Clients::start(&cluster.client, &web(), 80)?;
 

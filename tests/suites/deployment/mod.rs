@@ -7,4 +7,5 @@ pub(crate) mod name_service;
 mod old_roles;
 mod packaging;
 pub(crate) mod systemd;
+mod uname;
 mod versions;

@@ -38,7 +38,10 @@ pub(super) fn filters(cluster: &mut Services) -> Result<()> {
     }
     cluster.annotate("some", &[("egress-denied-networks", "10.0.0.0/33")])?;
     cluster.expect_event("some", "InvalidAnnotation", "10.0.0.0/33")?;
-    pod.expect_source(server(cluster, vips[0]), node.v4().into())?;
+    pod.expect_source(server(cluster, vips[0]), vips[0])?;
+    cluster.annotate("some", &[("egress-denied-networks", ""), ("egress", "ture")])?;
+    cluster.expect_event("some", "InvalidAnnotation", "ture")?;
+    pod.expect_source(server(cluster, vips[0]), vips[0])?;
     cluster.expect_all_pods(vips[0])
 }
 

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, ensure};
-use lab::{Attempt, Connection, Host, Server, Services, eventually};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use lab::{Attempt, Connection, Host, Server, Services, eventually, has_bpf};
 
 use super::isolation::report_pod;
 use super::{TIMEOUT, by_role, run_pod, serve, server, vips};
@@ -63,18 +63,59 @@ pub(super) fn strict(cluster: &mut Services) -> Result<()> {
             == Attempt::Silence
     );
 
+    // A restarted agent does not know the last valid value.
     cluster.annotate("strict", &[("egress-denied-networks", "typo")])?;
-    eventually(TIMEOUT, "dropped connections", || {
+    cluster.agent(name).restart()?;
+    let expect_dropped = || {
         let attempt = Attempt::to(own, (outside.v4(), PORT).into(), Duration::from_secs(1))?;
         ensure!(attempt == Attempt::Silence, "{attempt:?}");
         Ok(())
+    };
+    eventually(TIMEOUT, "dropped connections", expect_dropped)?;
+    ensure!(cluster.agent(name).cli(&["status"])?.contains("default/strict: egress drops"));
+
+    cluster.annotate("strict", &[("egress-strict", "false")])?;
+    eventually(TIMEOUT, "the end of the strict rules", || {
+        node.shell("! nft list tables | grep strict")
     })?;
-    cluster.expect_event("strict", "InvalidAnnotation", "egress-strict drops")?;
-    ensure!(cluster.agent(name).cli(&["status"])?.contains("default/strict: egress-strict drops"));
+    expect_dropped()?;
     let seen = firewall.tcp_clients();
     ensure!(seen.iter().all(|client| client.ip() == vip), "{seen:?}");
-    cluster.annotate("strict", &[("egress-strict", "false")])?;
+
+    cluster.annotate("strict", &[("egress", "false")])?;
     own.expect_source(server(cluster, vip), node.v4().into()).map(drop)
+}
+
+pub(super) fn unreported_pod(cluster: &mut Services) -> Result<()> {
+    let [vip, _] = vips(119);
+    serve(cluster, "early", vips(119), "Cluster")?;
+    let [_, name, _] = by_role(cluster, vip)?;
+    let node = cluster.lab.host(name).clone();
+    let pods = [cluster.lab.pod(name, 248, 8080)?, cluster.lab.pod(name, 249, 8080)?];
+    let [own, stranger] = pods.each_ref().map(lab::Pod::host);
+    let target = server(cluster, vip);
+    let open = |pod| Connection::open_from(pod, target, None, TIMEOUT)?.who();
+    Connection::open(stranger, target).context("while no selected Pod lacks an address")?;
+
+    if !has_bpf() {
+        println!("not checked: Go kube-vip's RBAC allows no watch, so a new Pod is noticed late");
+        return Ok(());
+    }
+    cluster.admin.apply(&format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: early, namespace: default, labels: {{app: early}}}}, \
+         spec: {{nodeName: {name}, containers: [{{name: it, image: it}}]}}}}"
+    ))?;
+    eventually(TIMEOUT, "the rules for unknown Pods", || {
+        node.shell("nft list tables | grep strict")
+    })?;
+
+    let since = Instant::now();
+    ensure!(open(stranger)?.client.ip() == node.v4());
+    ensure!(since.elapsed() < Duration::from_secs(16), "it has waited {:?}", since.elapsed());
+
+    ensure!(first_source(cluster, &node, own, "early", super::PORT)? == vip);
+    eventually(TIMEOUT, "the end of the wait", || node.shell("! nft list tables | grep strict"))
+        .map(drop)
 }
 
 /// The source of a connection that a Pod opens before the kubelet has reported its address.

@@ -33,6 +33,7 @@ fn pods_connect_from_the_vip() -> Result<()> {
         ("owner and non-owner", differential::compare),
         ("fixed source ports", traffic::fixed_ports),
         ("a restarting agent", leaks::restart),
+        ("a Pod that is not reported yet", leaks::unreported_pod),
         ("egress-strict", leaks::strict),
         ("annotations", annotations::filters),
         ("the documented Service", annotations::documented),

@@ -50,8 +50,9 @@ fn claims(stranger: &Host, node: &Host) -> Vec<(&'static str, IpAddr, Vec<u8>)> 
 fn a_claim_is_a_metric_within_a_second() -> Result<()> {
     let lab = Lab::bridge(2, 2)?;
     let balancers = web(&lab);
-    let adapt =
-        |config: &mut lab::Config| config.extra = "prometheusServer: \":2112\"\n".to_owned();
+    let adapt = |config: &mut lab::Config| {
+        config.extra = "prometheusServer: \":2112\"\nprometheusDetails: true\n".to_owned();
+    };
     let cluster = Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?;
     cluster.explain(|cluster| {
         let (stranger, node) = (cluster.host("c1").clone(), cluster.host("n1").clone());

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::{
     COUNT, TIMEOUT, VIP4, VIP6, annotate, expect_path, expect_served, on_all_nodes, serve,
+    set_datapath,
 };
 
 pub(super) fn open(cluster: &Services) -> Result<Vec<Connection>> {
@@ -38,9 +39,10 @@ pub(super) fn changes_of_path(cluster: &mut Services) -> Result<()> {
     ensure!(series.is_some_and(|line| line.contains("netfilter")), "{series:?}");
 
     let mut connections = open(cluster)?;
+    annotate(cluster, "datapath", "auto")?;
     for path in ["fast", "netfilter"] {
-        annotate(cluster, "datapath", path)?;
-        expect_path(cluster, path, "kube-vip.io/datapath")?;
+        set_datapath(cluster, path)?;
+        expect_path(cluster, path, "")?;
         connections.extend(open(cluster)?);
         expect_open(&mut connections).context(path)?;
     }

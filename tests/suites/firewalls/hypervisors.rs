@@ -30,8 +30,7 @@ pub(super) fn check(cluster: &mut Services, hypervisors: &[Hypervisor]) -> Resul
     ensure!(owner_and_standby(cluster)? == [owner, standby], "the restart has moved the Lease");
 
     annotate(cluster, "datapath", "fast")?;
-    expect_path(cluster, "fast", "kube-vip.io/datapath")?;
-    annotate(cluster, "datapath", "auto")?;
+    cluster.expect_event("web", "InvalidAnnotation", "only vip_datapath")?;
     expect_proxy(cluster, owner)?;
 
     policy_local_follows_its_pod(cluster, standby)?;

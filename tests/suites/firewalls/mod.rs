@@ -146,7 +146,7 @@ fn start(settings: &[(&str, &str)]) -> Result<(Services, Vec<Process>)> {
 
 /// With kube-proxy in its default mode.
 fn start_in(lab: Lab, settings: &[(&str, &str)]) -> Result<(Services, Vec<Process>)> {
-    let settings = [settings, &[("vip_keeponexit", "true")]].concat();
+    let settings = [settings, &[("vip_keeponexit", "true"), ("svc_protect_node", "true")]].concat();
     let cluster = Services::launch(lab, &settings, |launch| launch)?;
     cluster.lab.host("c1").shell(&format!(
         "ip address add {BANNED4}/32 dev eth0 && ip address add {BANNED6}/128 dev eth0 nodad preferred_lft 0"
@@ -209,6 +209,15 @@ fn await_kube_proxy(cluster: &Services) -> Result<()> {
 fn annotate(cluster: &Services, name: &str, value: &str) -> Result<()> {
     let change = json!({ "metadata": { "annotations": { format!("kube-vip.io/{name}"): value } } });
     cluster.admin.merge("/api/v1/namespaces/default/services/web", &change)
+}
+
+/// Restarts the agents with this `vip_datapath`.
+fn set_datapath(cluster: &mut Services, datapath: &str) -> Result<()> {
+    for agent in &mut cluster.agents {
+        agent.restart_with("vip_datapath", datapath)?;
+        agent.wait_ready()?;
+    }
+    Ok(())
 }
 
 fn on_all_nodes(cluster: &Services, commands: &str) -> Result<()> {

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::delivery::open;
 use super::{
     BANNED4, BANNED6, COUNT, TIMEOUT, VIP4, VIP6, annotate, await_kube_proxy, expect_ban,
-    expect_path, expect_served, on_all_nodes, owner_and_standby, serve,
+    expect_path, expect_served, on_all_nodes, owner_and_standby, serve, set_datapath,
 };
 
 const NODES: [&str; 2] = ["n1", "n2"];
@@ -101,8 +101,8 @@ pub(super) fn rules_that_need_the_proxy(cluster: &mut Services) -> Result<()> {
         with_firewall(cluster, &commands, |cluster| {
             expect_ban_by_proxy(cluster, VIP6, reason)?;
             annotate(cluster, "datapath", "fast")?;
-            expect_path(cluster, "fast", "kube-vip.io/datapath")?;
-            annotate(cluster, "datapath", "auto")
+            cluster.expect_event("web", "InvalidAnnotation", "only vip_datapath")?;
+            expect_ban_by_proxy(cluster, VIP6, reason)
         })?;
     }
     expect_path(cluster, "fast", "null")
@@ -237,9 +237,9 @@ pub(super) fn rules_for_the_pods(cluster: &mut Services) -> Result<()> {
 
 /// As ufw and Docker leave it. fail2ban inserts its bans ahead of kube-proxy's rules.
 pub(super) fn closed_forward_chain(cluster: &mut Services) -> Result<()> {
+    set_datapath(cluster, "fast")?;
     serve(cluster, &NODES)?;
-    annotate(cluster, "datapath", "fast")?;
-    expect_path(cluster, "fast", "kube-vip.io/datapath")?;
+    expect_path(cluster, "fast", "vip_datapath")?;
 
     let ban = format!("FORWARD -s {BANNED4} -j REJECT");
     // Those behind kube-proxy's rules do not concern Services.
@@ -261,6 +261,7 @@ pub(super) fn closed_forward_chain(cluster: &mut Services) -> Result<()> {
         expect_ban(cluster, VIP4)?;
         expect_served(cluster, VIP6)
     });
+    set_datapath(cluster, "auto")?;
     for rule in [&ban, later_ban, nodes] {
         on_all_nodes(cluster, &format!("iptables -D {rule}"))?;
     }
@@ -352,9 +353,9 @@ pub(super) fn chain_like_firewalld(cluster: &mut Services) -> Result<()> {
     /// Outside the ephemeral range, so that no earlier burst has a flow from it.
     const SOURCE_PORT: u16 = 5000;
 
+    set_datapath(cluster, "fast")?;
     serve(cluster, &NODES)?;
-    annotate(cluster, "datapath", "fast")?;
-    expect_path(cluster, "fast", "kube-vip.io/datapath")?;
+    expect_path(cluster, "fast", "vip_datapath")?;
 
     let rules = "ct state established,related accept; ct status dnat accept; reject with icmpx admin-prohibited";
     with_firewall(cluster, &nft("zones", FORWARD, rules), |cluster| {
@@ -367,7 +368,7 @@ pub(super) fn chain_like_firewalld(cluster: &mut Services) -> Result<()> {
         ask().context("the client that was rejected before")?;
 
         for node in NODES {
-            cluster.agent(node).restart()?;
+            cluster.agent(node).restart_with("vip_datapath", "auto")?;
             cluster.agent(node).wait_ready()?;
             cluster.expect_owner("10.77.0.110")?;
             expect_served(cluster, VIP4)?;

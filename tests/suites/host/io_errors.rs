@@ -14,7 +14,7 @@ fn with_owner(launch: &Launch, test: impl FnOnce(&mut Agent) -> Result<()>) -> R
     let node = lab.host("n1");
     let before = node.snapshot()?;
     let mut config = Config::of(&lab, node, &[]);
-    config.extra = format!("prometheusServer: \"{METRICS_ADDRESS}\"\n");
+    config.extra = format!("prometheusServer: \"{METRICS_ADDRESS}\"\nprometheusDetails: true\n");
     let mut agent = Agent::start_as(node, &config.to_string(), launch)?;
     agent.wait_ready()?;
     test(&mut agent)?;

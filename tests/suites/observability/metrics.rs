@@ -12,9 +12,9 @@ const METRICS: u16 = 2112;
 const HEALTH: u16 = 2113;
 
 fn watched(config: &mut Config) {
-    config
-        .extra
-        .push_str(&format!("prometheusServer: \":{METRICS}\"\nhealthCheckPort: {HEALTH}\n"));
+    config.extra.push_str(&format!(
+        "prometheusServer: \":{METRICS}\"\nprometheusDetails: true\nhealthCheckPort: {HEALTH}\n"
+    ));
 }
 
 /// The value of a metric, by the beginning of its line.

@@ -18,7 +18,7 @@ pub(super) fn monitored() -> Result<Cluster> {
     let lab = Lab::bridge(3, 1)?;
     let adapt = |config: &mut Config| {
         by_quorum(config);
-        config.extra += "prometheusServer: ':2112'\n";
+        config.extra += "prometheusServer: ':2112'\nprometheusDetails: true\n";
     };
     let balancers = web(&lab);
     Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })
@@ -69,9 +69,7 @@ fn searches_many_ports_keeps_text_as_text_and_limits_access() -> Result<()> {
         Balancer::new(&name, Transport::Udp, port, backends(lab.nodes(), BACKEND_PORT))
     };
     let mut config = Config::of(&lab, n1, &(1..=count).map(balancer).collect::<Vec<_>>());
-    config.extra =
-        "prometheusServer: ':2112'\nprometheusDetails: false\nlimits: {frontends: 16384}\n"
-            .to_owned();
+    config.extra = "prometheusServer: ':2112'\nlimits: {frontends: 16384}\n".to_owned();
     let mut agent = Agent::start(n1, &config)?;
     eventually(6 * TIMEOUT, "the agent", || agent.wait_ready())?;
     ensure!(lab.host("c1").page((n1.v4(), 2112).into(), "/ui/state")?.0 == 403);

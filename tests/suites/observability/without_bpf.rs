@@ -12,7 +12,9 @@ use super::status_page::URL;
 fn each_tool_works_or_names_the_reason() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let balancers = web(&lab);
-    let adapt = |config: &mut Config| config.extra += "prometheusServer: ':2112'\n";
+    let adapt = |config: &mut Config| {
+        config.extra += "prometheusServer: ':2112'\nprometheusDetails: true\n";
+    };
     let setup = Setup { adapt, launch: Launch::default().without_programs(), hosts: None };
     Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
         let n1 = &cluster.host("n1").clone();

@@ -1,6 +1,7 @@
 //! Service addresses outlast the API server, and fail over without it.
 
 mod control_plane;
+mod cuts;
 mod frozen;
 mod limits;
 mod load;

@@ -6,6 +6,7 @@ mod metallb;
 mod migration;
 mod named;
 mod samples;
+mod tenants;
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -69,6 +69,22 @@ fn a_service_gets_no_address_in_use() -> Result<()> {
             cluster.expect_event(name, "AddressRefused", note)?;
             ensure!(cluster.ingress(name)?.is_empty(), "{name} has an address in its status");
         }
+        // The interface that a Service names hides no neighbour, and a next hop need not answer.
+        cluster.serve("hidden", "web", &annotated(&address).replace('}', ", kube-vip.io/serviceInterface: cni0}"))?;
+        cluster.expect_event("hidden", "AddressRefused", &mac)?;
+        for node in cluster.lab.nodes() {
+            node.shell(
+                "ip route add 198.51.100.0/24 via 192.0.2.1 dev eth0 onlink && \
+                 ip route add 2001:db8::/64 nexthop via fd77::98 nexthop via fd77::99",
+            )?;
+        }
+        // The agents read the routes at most twice a second.
+        std::thread::sleep(Duration::from_secs(2));
+        for (name, next_hop) in [("onlink", "192.0.2.1"), ("multipath", "fd77::99")] {
+            cluster.serve(name, "web", &annotated(next_hop))?;
+            cluster.expect_event(name, "AddressRefused", "is a router of the nodes")?;
+        }
+
         // A Service with a free address is unaffected.
         cluster.serve("web", "web", &annotated(WEB))?;
         cluster.expect_ingress("web", &[WEB])?;
@@ -79,6 +95,13 @@ fn a_service_gets_no_address_in_use() -> Result<()> {
             let answers = who_has(cluster.lab.host("c1"), ip(address))?;
             ensure!(answers == [owner.mac()].into(), "{address}: {answers:?}");
         }
+
+        // A neighbour that appears later still gets answers to its requests.
+        let owner = cluster.lab.owner_of(ip(WEB))?;
+        let standby = cluster.lab.nodes().find(|node| node.name() != owner).context("no standby")?;
+        router.shell(&format!("ip neigh flush all; ip address add {WEB}/32 dev eth0; ping -c1 -W1 -I {WEB} {} || true", standby.v4()))?;
+        let neighbours = router.shell(&format!("ip neigh show {}", standby.v4()))?;
+        ensure!(neighbours.contains("lladdr"), "its ARP was dropped: {neighbours}");
         Ok(())
     })
 }

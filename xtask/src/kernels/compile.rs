@@ -1,4 +1,4 @@
-//! A kernel for arm64 with pages of 64 KiB. Debian ships none, so it is compiled from Debian's source.
+//! Kernels without BTF, and for arm64 with pages of 64 KiB. Debian ships none, so they are compiled from its source.
 
 use std::fs;
 use std::path::Path;
@@ -7,14 +7,43 @@ use std::thread;
 
 use anyhow::{Context, Result, ensure};
 
+use super::Kernel;
 use super::debian::{Debian, ROOT};
 use crate::child;
 
-const OPTIONS: &str = include_str!("arm64-64k.config");
+const OPTIONS: &str = include_str!("no-btf.config");
 
-/// Leaves the kernel below `directory` as a Debian package would. `package` has the source.
-pub(super) fn kernel(directory: &Path, release: &str, package: &str) -> Result<String> {
-    Debian::fetch(directory, release, "arm64")?.unpack_alone(package)?;
+struct Architecture {
+    variables: &'static [&'static str],
+    image: &'static str,
+    options: &'static str,
+}
+
+const ARM64: Architecture = Architecture {
+    variables: &["ARCH=arm64", "CROSS_COMPILE=aarch64-linux-gnu-"],
+    image: "arch/arm64/boot/Image",
+    options: "CONFIG_ARM64_64K_PAGES=y\nCONFIG_ARM64_VA_BITS_48=y\nCONFIG_PCI_HOST_GENERIC=y\n\
+              CONFIG_SERIAL_AMBA_PL011=y\nCONFIG_SERIAL_AMBA_PL011_CONSOLE=y\n",
+};
+
+const AMD64: Architecture = Architecture {
+    variables: &["ARCH=x86_64"],
+    image: "arch/x86/boot/bzImage",
+    options: "CONFIG_64BIT=y\nCONFIG_SERIAL_8250=y\nCONFIG_SERIAL_8250_CONSOLE=y\n",
+};
+
+/// Leaves the kernel below `directory` as a Debian package would.
+pub(super) fn kernel(directory: &Path, kernel: &Kernel) -> Result<String> {
+    let Kernel { release, package, .. } = *kernel;
+    let architecture = if kernel.architecture == "arm64" { ARM64 } else { AMD64 };
+    let options = [OPTIONS, architecture.options].concat();
+    let make = |source: &Path| {
+        let mut make = Command::new("make");
+        make.args(architecture.variables).current_dir(source);
+        make
+    };
+
+    Debian::fetch(directory, release, kernel.architecture)?.unpack_alone(package)?;
     let root = directory.join(ROOT);
     let mut tar = Command::new("tar");
     tar.arg("-xf").arg(root.join(format!("usr/src/{package}.tar.xz"))).current_dir(directory);
@@ -22,30 +51,25 @@ pub(super) fn kernel(directory: &Path, release: &str, package: &str) -> Result<S
     fs::remove_dir_all(root.join("usr"))?;
 
     let source = directory.join(package);
-    fs::write(source.join("all.config"), OPTIONS)?;
+    fs::write(source.join("all.config"), &options)?;
     let mut configure = make(&source);
     child::hidden(configure.args(["KCONFIG_ALLCONFIG=1", "allnoconfig"]), "configuring", "kernel")?;
-    let refused = refused(OPTIONS, &fs::read_to_string(source.join(".config"))?);
+    let refused = refused(&options, &fs::read_to_string(source.join(".config"))?);
     ensure!(refused.is_empty(), "{package}: options dropped for unmet dependencies: {refused:?}");
     let jobs = format!("-j{}", thread::available_parallelism()?);
-    child::hidden(make(&source).args([&jobs, "Image"]), "compiling Linux", "kernel")?;
+    let image = architecture.image.rsplit('/').next().unwrap_or_default();
+    child::hidden(make(&source).args([&jobs, image]), "compiling Linux", "kernel")?;
 
     let version = fs::read_to_string(source.join("include/config/kernel.release"))?;
     let version = version.trim();
     for (built, path, name) in [
-        ("arch/arm64/boot/Image", "boot".to_owned(), "vmlinuz"),
+        (architecture.image, "boot".to_owned(), "vmlinuz"),
         ("modules.builtin", format!("lib/modules/{version}"), "modules.builtin"),
     ] {
         fs::create_dir_all(root.join(&path))?;
         fs::copy(source.join(built), root.join(path).join(name)).context(built)?;
     }
     Ok(format!("compiled {version}"))
-}
-
-fn make(source: &Path) -> Command {
-    let mut make = Command::new("make");
-    make.args(["ARCH=arm64", "CROSS_COMPILE=aarch64-linux-gnu-"]).current_dir(source);
-    make
 }
 
 /// Kconfig drops an option silently when its dependencies are off.

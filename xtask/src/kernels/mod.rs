@@ -59,6 +59,8 @@ const KERNELS: [Kernel; 4] = [
     Kernel::of("6.18", "trixie-backports", "amd64", "linux-image-6.18.15+deb13-cloud-amd64"),
 ];
 
+const WITHOUT_BTF: Kernel = Kernel::of("6.12-amd64-no-btf", "trixie", "amd64", "linux-source-6.12");
+
 /// Name prefixes of the tests that need kernels.
 const TESTS: [&str; 8] = [
     "kernels::cards::",
@@ -80,8 +82,13 @@ pub(crate) fn ensure_for(
     arguments: &[String],
     toolchain: ToolchainArgs,
 ) -> Result<Option<PathBuf>> {
+    let mut compiled = None;
+    if runs_ignored(arguments) && are_needed(arguments, PROGRAM, &["kernels::without_btf::"]) {
+        setup(&[Need::Machines, Need::Kbuild], toolchain)?;
+        compiled = Some(Store::with(&[WITHOUT_BTF], &[BUSYBOX])?);
+    }
     if !are_needed(arguments, PROGRAM, &TESTS) {
-        return Ok(None);
+        return Ok(compiled);
     }
     let kernels = ensure(toolchain);
     let instead = "to skip the kernel tests, run\n  cargo xtask test -- --skip kernels::";
@@ -220,11 +227,13 @@ pub(crate) fn firewalls() -> Result<(&'static str, PathBuf)> {
 
 /// Like [`need_routers`] for [`firewalls`], which only ignored tests use.
 pub(crate) fn need_firewalls(arguments: &[String]) -> bool {
-    let runs_ignored =
-        arguments.iter().any(|word| word == "--ignored" || word == "--include-ignored");
     let is_selected = are_needed(arguments, "compare", &["surroundings::"])
         || are_needed(arguments, "suites", &["haproxy::imported::firewalls::"]);
-    runs_ignored && is_selected
+    runs_ignored(arguments) && is_selected
+}
+
+fn runs_ignored(arguments: &[String]) -> bool {
+    arguments.iter().any(|word| word == "--ignored" || word == "--include-ignored")
 }
 
 /// The download cache, locked exclusively.
@@ -264,7 +273,7 @@ impl Store {
     fn kernel(&self, kernel: &Kernel) -> Result<()> {
         self.ensure(kernel.name, &format!("Linux {}", kernel.name), |new| {
             if kernel.is_compiled() {
-                return compile::kernel(new, kernel.release, kernel.package);
+                return compile::kernel(new, kernel);
             }
             Debian::fetch(new, kernel.release, kernel.architecture)?.unpack_kernel(kernel.package)
         })

@@ -526,6 +526,11 @@ impl Reader<'_> {
         let no_annotations = "";
         let drops_other_ports = settings.is_on("enable_service_security");
         let updates_services = !settings.is_on("disable_service_updates");
+        // MetalLB assigns no address to a node, so its users expect none of the node's ports there.
+        let protects_node = match settings.value("svc_protect_node").origin {
+            Origin::Default => settings.is_on("metallb_enable"),
+            _ => settings.is_on("svc_protect_node"),
+        };
 
         Services {
             announce: mode.announce(),
@@ -541,6 +546,7 @@ impl Reader<'_> {
             networks: self.read_networks("svc_allowed_networks"),
             interfaces: self.non_empty_list("svc_allowed_interfaces"),
             guards: drops_other_ports,
+            protects_node,
             announce_only: settings.is_on("svc_announce_only"),
             allow_without_endpoints: settings.is_on("svc_allow_without_endpoints"),
             writes: updates_services,

@@ -74,7 +74,7 @@ pub(super) const SERVICES: Group = Group {
             .flag("servicesAllowedNetworks")
             .key("servicesAllowedNetworks")
             .does(
-                "CIDRs allowed for Service VIPs (default: any); the Namespace annotation \
+                "CIDRs allowed for Service VIPs (default: the pools, or else any); the Namespace annotation \
                  kube-vip.io/allowed-networks overrides them",
             )
             .service(),
@@ -138,6 +138,14 @@ pub(super) const SERVICES: Group = Group {
             .key("enableServiceSecurity")
             .does("Drop traffic to a Service VIP except on the Service's ports")
             .service(),
+        switch("svc_protect_node")
+            .flag("protectNode")
+            .key("protectNode")
+            .does(
+                "Close the node's own ports and node ports at a Service's address; on with \
+                 --metallb, in `manifest install` and in the chart",
+            )
+            .option_of("svc_enable"),
         switch("disable_service_updates")
             .flag("disableServiceUpdates")
             .key("disableServiceUpdates")

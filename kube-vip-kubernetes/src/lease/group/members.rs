@@ -392,6 +392,12 @@ impl Members {
         self.last_message.max(self.gateway_heard_at)
     }
 
+    /// Whether the link has a gateway that has answered before. Unrelated hosts then never show that this one is
+    /// connected.
+    pub(crate) fn knows_gateway(&self) -> bool {
+        self.gateway_heard_at.is_some()
+    }
+
     /// Whether any agent that counts towards a majority has fallen silent.
     pub(super) fn is_any_voter_silent(&self, now: Duration) -> bool {
         self.voters(now).any(|(_, member)| !member.is_live(now, self.silence_timeout()))

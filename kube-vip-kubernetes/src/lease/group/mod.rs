@@ -535,6 +535,16 @@ impl Group {
         }
     }
 
+    /// Whether a gateway has been heard, possibly by an earlier process.
+    pub fn knows_gateway(&self) -> bool {
+        self.members.knows_gateway()
+    }
+
+    /// Records that an earlier process has heard a gateway, or that the links no longer have one.
+    pub fn set_knows_gateway(&mut self, is_known: bool) {
+        self.members.gateway_heard_at = is_known.then_some(Duration::ZERO);
+    }
+
     /// Returns the deadline, as time since boot, for the next call of [`Self::poll`], [`Self::take_checks`] or
     /// [`Self::caught_up`].
     pub fn wake(&self) -> Duration {

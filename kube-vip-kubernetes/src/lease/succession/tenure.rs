@@ -590,7 +590,7 @@ impl Succession {
         // Only evidence from after this host's announcement that it keeps the Lease counts. Before that, the other
         // agents expect it to stop. The rate limit can delay the announcement beyond `unrenewed_since`.
         if let Some(announced_at) = step.lease_state.unrenewed_announced_at
-            && let Some(connected_at) = step.members.last_connected_at(now, &step.lease_state.links)
+            && let Some(connected_at) = self.last_connected_at(step)
             && connected_at >= announced_at.max(unrenewed_since)
         {
             let new_deadline = connected_at + term;
@@ -605,6 +605,17 @@ impl Succession {
         }
 
         step.wake_at(now + extension_interval);
+    }
+
+    /// When this host last had evidence that it is connected. Clients may reach both sides of a cut, so where there is
+    /// a gateway, their frames are not enough.
+    fn last_connected_at(&self, step: &Step<'_>) -> Option<Duration> {
+        let (members, links) = (step.members, &step.lease_state.links);
+        let connected_at = members.last_connected_at(step.now.boot, links);
+        if members.knows_gateway() && members.rule(step.now.boot, links) == Rule::Link {
+            return connected_at.min(self.last_witness(step));
+        }
+        connected_at
     }
 
     /// Gives up the VIPs if other agents reach the API server while this host does not. It does so after one and a half

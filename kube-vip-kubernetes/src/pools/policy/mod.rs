@@ -105,6 +105,29 @@ impl Policy {
         self.pools().filter(|(_, pool)| pool.overlaps(&others)).map(|(name, _)| name).collect()
     }
 
+    /// Whether the administrator has defined pools, which then limit the addresses of Services. An invalid pool counts,
+    /// so that a typo allows nothing new.
+    pub fn is_in_use(&self) -> bool {
+        let has_invalid_pool = self
+            .problems
+            .iter()
+            .any(|problem| problem.kind == Kind::ConfigMap && problem.is_refused);
+        (self.metallb.is_some() && !self.has_lost_pools())
+            || !self.definitions.pools.is_empty()
+            || !self.by_namespace.is_empty()
+            || has_invalid_pool
+    }
+
+    /// Whether `address` is in a named pool, or in a range that the cloud provider's keys give to `namespace`.
+    pub fn offers(&self, namespace: &str, address: IpAddr) -> bool {
+        self.pool_of(address).is_some() || self.by_namespace.offers(namespace, address)
+    }
+
+    /// Whether the cloud provider's key `allow-share-NAMESPACE`, or the global one, is true.
+    pub fn allows_sharing(&self, namespace: &str) -> bool {
+        self.by_namespace.allows_sharing(namespace)
+    }
+
     pub fn pool_of(&self, address: IpAddr) -> Option<(&str, &NamedPool)> {
         self.pools().find(|(_, pool)| pool.contains(address))
     }

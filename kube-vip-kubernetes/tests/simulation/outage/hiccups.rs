@@ -66,10 +66,10 @@ pub(super) fn standby_among_strangers(run: Run) -> Result<(), String> {
     expect_no_move(&world)
 }
 
-/// The standby takes over on its side, and must give way when it returns.
+/// Without a gateway, the standby takes over on its side, and must give way when it returns.
 fn long_cut_of_standby(run: Run) -> Result<(), String> {
-    let mut world =
-        run.start(&run.agents(), if run.seed % 16 < 8 { proxied() } else { Network::default() });
+    let network = if run.seed % 16 < 8 { proxied() } else { Network::default() };
+    let mut world = run.start(&run.agents(), Network { lacks_gateway: true, ..network });
     set(&mut world, ApiDown, 0, run.seed % 8 < 4);
     let standby = (world.clients.owner.ok_or("no owner")? + 1) % world.hosts.len();
     for _ in 0..3 {
@@ -143,6 +143,29 @@ fn a_standby_that_hears_only_strangers_for_a_moment_evicts_nobody() {
 #[test]
 fn a_standby_that_returns_from_a_long_cut_evicts_nobody() {
     check(long_cut_of_standby);
+}
+
+#[test]
+fn a_host_that_has_lost_its_gateway_neither_keeps_nor_takes_a_lease() {
+    check(|run| {
+        let mut world = run.start(&run.agents(), Network::default());
+        let owner = world.clients.owner.ok_or("no owner")?;
+        let cut_off = (owner + run.seed as usize % 2) % world.hosts.len();
+        for host in &mut world.hosts {
+            host.group().ok_or("no agent")?.set_knows_gateway(true);
+        }
+
+        set(&mut world, Partition, cut_off, true);
+        world.run_for(20 * SECOND);
+        for _ in 0..20 {
+            world.run_for(SECOND);
+            let hosts = 0..world.hosts.len();
+            let owners: Vec<_> =
+                hosts.filter(|host| world.hosts[*host].answers(world.time)).collect();
+            ensure(owners.len() == 1 && owners != [cut_off], || format!("{owners:?} answer"))?;
+        }
+        Ok(())
+    });
 }
 
 #[test]

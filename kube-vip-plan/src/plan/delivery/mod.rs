@@ -93,7 +93,13 @@ impl DeliveryPolicy {
     ///
     /// It ignores whether the frontend is currently left to the service proxy.
     pub fn choose(&self, port: &TransportAddr, frontend: &Frontend) -> Delivery {
-        let (datapath, setting) = self.requested_datapath(frontend);
+        let (mut datapath, mut setting) = self.requested_datapath(frontend);
+        // An annotation must not skip the rules that only the fast path meets.
+        if datapath != self.setting
+            && self.firewall.rules.iter().any(|rule| self.needs_fast_path(rule, port, frontend))
+        {
+            (datapath, setting) = (self.setting, "vip_datapath");
+        }
         let is_service = service_name(frontend).is_some();
 
         match datapath {
@@ -150,12 +156,14 @@ impl DeliveryPolicy {
     }
 
     /// The datapath that the user has requested for a frontend, and the name of the setting that requests it: the
-    /// Service's annotation if it has one, or else the global setting.
+    /// Service's annotation if that is stricter, or else the global setting.
     fn requested_datapath(&self, frontend: &Frontend) -> (Datapath, &'static str) {
         let RequestedDatapaths(by_service) = &self.requested_datapaths;
         match service_name(frontend).and_then(|name| by_service.get(name)) {
-            Some(datapath) => (*datapath, "kube-vip.io/datapath"),
-            None => (self.setting, "vip_datapath"),
+            Some(datapath) if self.setting != Datapath::Netfilter => {
+                (*datapath, "kube-vip.io/datapath")
+            }
+            _ => (self.setting, "vip_datapath"),
         }
     }
 
@@ -235,12 +243,13 @@ fn has_kube_proxy(view: &View, firewall: &Firewall) -> bool {
     runs_proxy && !has_ebpf_plugin
 }
 
-/// The datapath that the user has chosen for a Service port, which is named `namespace/name:port`. The Service's
-/// annotation overrides the global setting.
-pub(super) fn requested_datapath(view: &View, port_name: &str) -> Datapath {
+/// Whether a Service port, which is named `namespace/name:port`, skips the firewall: `vip_datapath` is `fast`, and the
+/// Service asks for nothing stricter.
+pub(super) fn skips_firewall(view: &View, port_name: &str) -> bool {
     let service = port_name.split(':').next().unwrap_or_default();
-    let annotated = requested_datapaths(view).and_then(|RequestedDatapaths(all)| all.get(service));
-    annotated.copied().unwrap_or(view.datapath())
+    view.datapath() == Datapath::Fast
+        && requested_datapaths(view)
+            .is_none_or(|RequestedDatapaths(all)| !all.contains_key(service))
 }
 
 /// The datapaths that Services ask for with the annotation `kube-vip.io/datapath`; `None` if no Service does.

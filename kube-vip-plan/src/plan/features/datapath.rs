@@ -1,4 +1,4 @@
-//! Reads the annotation by which a Service overrules the choice of its [delivery](crate::plan::delivery).
+//! Reads the annotation by which a Service asks for a stricter [delivery](crate::plan::delivery).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use crate::config::Config;
 use crate::plan::delivery::RequestedDatapaths;
 
 const ANNOTATION: &str = "datapath";
+const EXPECTED: &str = "auto or netfilter, because only vip_datapath can choose fast";
 
 pub(super) struct Planner;
 
@@ -23,9 +24,12 @@ impl Feature for Planner {
     /// Stores in `config` the datapath that each of the `requested` Services asks for in its annotation. An invalid
     /// value becomes a warning on the Service.
     fn configure(&self, requested: &[(&Name, &Service)], _: Inputs<'_>, config: &mut Config) {
+        let read =
+            |text: &str| Datapath::parse(text).filter(|datapath| *datapath != Datapath::Fast);
+
         let mut requests = BTreeMap::new();
         for &(name, service) in requested {
-            match parse(service, ANNOTATION, "auto, fast or netfilter", Datapath::parse) {
+            match parse(service, ANNOTATION, EXPECTED, read) {
                 Ok(Some(datapath)) => {
                     requests.insert(name.to_string(), datapath);
                 }

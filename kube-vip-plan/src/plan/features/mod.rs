@@ -31,7 +31,7 @@ macro_rules! all_features {
     ($register:ident) => {
         $register! {
             planned: [sublinks, wireguard, mirror, egress, dhcp, upnp, datapath],
-            others: [pools, vip_routes, slow_start, pod_redirects, follow_pods]
+            others: [pools, vip_routes, slow_start, pod_redirects, follow_pods, node_protection]
         }
     };
 }
@@ -115,6 +115,11 @@ pub fn needs_no_port(service: &Service) -> bool {
 /// VIPs although no real Service has them.
 pub fn placeholders(inputs: Inputs<'_>) -> impl Iterator<Item = (String, Service)> {
     ALL.iter().flat_map(move |feature| feature.placeholders(inputs))
+}
+
+/// Whether this is one of the [`placeholders`]. No real Service has a dot in its name.
+pub fn is_placeholder(name: &Name) -> bool {
+    name.name.contains('.')
 }
 
 /// Lets each optional feature add its settings to `config`, passing it the Services that request it.

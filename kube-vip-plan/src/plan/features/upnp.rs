@@ -205,7 +205,7 @@ fn placeholder(inputs: Inputs<'_>, address: &IpAddr, interface: Option<&str>) ->
         ..Service::default()
     };
 
-    // No real Service has a dot in its name, so this one cannot collide.
+    // The dot marks it as a placeholder.
     let address_hash = tag(&address);
     (format!("retained.{address_hash:08x}"), service)
 }

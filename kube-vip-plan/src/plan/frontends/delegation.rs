@@ -9,8 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use kube_vip_config::settings::Datapath;
-
 use super::{backends_of_same_family, side_networks};
 use crate::config::{Affinity, Forwarding, LoadBalancer, Peer, TransportAddr};
 use crate::plan::backend_paths::Topology;
@@ -42,7 +40,7 @@ pub(super) fn delegate_if_needed(
     if try_balance_without_dead_nodes(topology, balancer, frontend) {
         return;
     }
-    if try_balance_without_outdated_nodes(view, balancer, vip, frontend) {
+    if try_balance_without_absent_agents(topology, balancer, vip, frontend) {
         return;
     }
     delegate(view, balancer, vip, frontend, reason);
@@ -112,7 +110,7 @@ fn unenforced_forward_rule(
     let view = topology.view;
     let firewall = view.firewall().filter(|firewall| !firewall.rules.is_empty())?;
     // The user can insist on the eBPF programs, whatever the firewall's rules.
-    if delivery::requested_datapath(view, &balancer.name) == Datapath::Fast {
+    if delivery::skips_firewall(view, &balancer.name) {
         return None;
     }
 
@@ -216,45 +214,47 @@ fn prefer_direct_paths(backends: &mut BTreeMap<SocketAddr, Backend>) {
     }
 }
 
-/// Prepares a frontend with session affinity to be balanced by this host, if its only Pods without a direct path are on
-/// outdated nodes: nodes whose agent is down and has missed a change of this port. Those Pods get weight 0.
+/// Keeps a port from being left to the service proxy only because some agents are absent for now. The proxy would hide
+/// all clients' addresses, and forget their session affinity. The Pods beside those agents get weight 0 instead.
 ///
-/// Leaving the port to the service proxy instead would move every client to another Pod. Returns false, and leaves the
-/// frontend unchanged, if this does not apply.
-fn try_balance_without_outdated_nodes(
-    view: &View,
+/// Returns false, and leaves the frontend unchanged, if no other Pod has a direct path, or some lacks one for good.
+fn try_balance_without_absent_agents(
+    topology: &Topology<'_>,
     balancer: &LoadBalancer,
     vip: IpAddr,
     frontend: &mut Frontend,
 ) -> bool {
-    if balancer.affinity == Affinity::None {
+    let view = topology.view;
+    let port = (vip, balancer.port, balancer.protocol);
+    let mut backends = frontend.served_by().into_owned();
+    if !ready_pods(&backends).any(has_direct_path) {
         return false;
     }
 
-    let port = (vip, balancer.port, balancer.protocol);
-    let mut has_reachable_pod = false;
-    for backend in ready_pods(&frontend.backends) {
-        if has_direct_path(backend) {
-            has_reachable_pod = true;
-        } else if !is_on_outdated_node(view, &port, backend) {
+    for (address, pod) in
+        backends.iter_mut().filter(|(_, pod)| pod.weight > 0 && !has_direct_path(pod))
+    {
+        let is_passing = node_of(view, pod).is_some_and(|peer| is_agent_absent(view, peer, &port))
+            || is_on_silent_peer(topology, balancer, address.ip(), pod)
+            || is_offline(view, address.ip(), pod);
+        if !is_passing {
             return false;
         }
+        pod.weight = 0;
     }
-    if !has_reachable_pod {
-        return false;
-    }
-
-    for backend in frontend.backends.values_mut() {
-        if !has_direct_path(backend) {
-            backend.weight = 0;
-        }
-    }
+    frontend.replace_backends(backends);
     true
 }
 
-fn is_on_outdated_node(view: &View, port: &TransportAddr, backend: &Backend) -> bool {
-    let ports = backend.node.as_deref().and_then(|node| view.outdated_ports().get(node));
-    ports.is_some_and(|ports| ports.contains(port))
+/// Whether a peer has had an agent that is not serving `port` at present.
+fn is_agent_absent(view: &View, peer: &Peer, port: &TransportAddr) -> bool {
+    let has_missed_change =
+        view.outdated_ports().get(&peer.id).is_some_and(|ports| ports.contains(port));
+    let mut probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
+    has_missed_change
+        || probes.any(|probe| matches!(probe, Probe::Answered(reply) if !reply.has_agent()))
+        || has_lost_programs(view, peer)
+        || view.untested_peers().contains(&peer.id)
 }
 
 fn is_on_dead_node(view: &View, backend: &Backend) -> bool {

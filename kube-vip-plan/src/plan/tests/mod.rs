@@ -228,7 +228,7 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
         (answered(ProbeReply { age: 31, ..good }), Some("is not running")),
     ] {
         view.probes = [(address(2), probe)].into();
-        let [(_, _, reason)] = &standings(&view.config, good.digest, &view.probes)[..] else {
+        let [(_, _, reason)] = &peer_obstacles(&view.config, good.digest, &view.probes)[..] else {
             panic!("one address of one host");
         };
         match (path_of(&view, "10.0.0.2:80"), expected, reason) {
@@ -522,11 +522,6 @@ fn a_port_is_left_to_the_host_only_if_all_backends_are_unreachable() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     Arc::make_mut(&mut view.config).load_balancers[0].all_down = AllDown::Local;
     down(&mut view, &[1, 2]);
-    for health in view.health.values_mut() {
-        health.error = Some("connect: connection refused".into());
-    }
-    assert!(plan(&view).dataplane.frontends.is_empty(), "released callers set only the error");
-
     let mut unreachable = checks(&view.config);
     view.set_unreachable(&unreachable);
     assert!(plan(&view).dataplane.frontends.is_empty());

@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt as _};
 use kube_vip_base::CowMap;
 use tokio::task::yield_now;
 
-use super::services::{ports, services};
+use super::services::services;
 use super::{Snapshot, frontends, vips};
 use crate::config::{Config, Service};
 use crate::status::{LongStatus, Parts, Status};
@@ -71,7 +71,7 @@ pub(in crate::agent) fn of_service(snapshot: &Snapshot, query: &str) -> anyhow::
     let addresses: BTreeSet<_> = found.iter().flat_map(|service| &service.vips).collect();
     let used_vips = addresses.into_iter().filter_map(|vip| Some((vip, planned.vips.get(vip)?)));
 
-    let ports: BTreeSet<_> = found.iter().flat_map(|service| ports(service)).collect();
+    let ports: BTreeSet<_> = found.iter().flat_map(|service| service.sockets()).collect();
     let used_frontends = ports.iter().filter_map(|port| Some((port, planned.frontends.get(port)?)));
 
     Ok(Status {

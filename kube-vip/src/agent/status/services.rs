@@ -9,7 +9,7 @@ use kube_vip_kubernetes::services::IngressPort;
 
 use super::{Snapshot, routing};
 use crate::config::{
-    self, Forwarding, LoadBalancer, Protocol, ServiceCondition, ServicePorts, TransportAddr,
+    self, Forwarding, LoadBalancer, ServiceCondition, ServicePorts, TransportAddr,
 };
 use crate::connections::{Frontends, Port};
 use crate::plan::shared_address;
@@ -69,7 +69,7 @@ fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &confi
     status.troubles.extend(no_local_pod(snapshot, service, status));
 
     // Add the worst failure that the connection monitor has found among the Service's backends.
-    let probed_ports = ports(service).filter_map(|port| Port::of(&port));
+    let probed_ports = service.sockets().filter_map(|port| Port::of(&port));
     if let Some((reason, text)) = snapshot.connections.verdicts().condition(&inputs, probed_ports) {
         status.troubles.push(ServiceProblem { reason: reason.to_owned(), text });
     }
@@ -112,7 +112,7 @@ fn no_proxy_endpoints(
     }
 
     // A port is left to the service proxy if this node has no eBPF programs, or if it is set to bypass them.
-    let mut balancers = ports(service).filter_map(|port| snapshot.view.ports.get(&port));
+    let mut balancers = service.sockets().filter_map(|port| snapshot.view.ports.get(&port));
     let is_proxied = balancers
         .any(|balancer| !snapshot.has_programs || balancer.forwarding == Forwarding::Bypass);
     if !is_proxied {
@@ -187,7 +187,7 @@ fn is_proxied_or_tunnelled(
 ) -> bool {
     let is_proxied = !snapshot.has_programs
         || has_problem(status, ServiceCondition::DELEGATED)
-        || ports(service).any(|port| snapshot.view.proxy_ports().contains_key(&port));
+        || service.sockets().any(|port| snapshot.view.proxy_ports().contains_key(&port));
     let is_tunnelled = !status.pods.is_empty()
         && service.vips.iter().any(|vip| snapshot.config.tunnel(vip).is_some());
     is_proxied || is_tunnelled
@@ -218,7 +218,7 @@ fn ports_left_to_proxy_problems(
     service: &config::Service,
 ) -> Vec<ServiceProblem> {
     let mut ports_by_cause: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
-    for port @ (_, number, protocol) in ports(service) {
+    for port @ (_, number, protocol) in service.sockets() {
         if let Some(cause) = delegation_cause(snapshot, frontends, service, &port) {
             ports_by_cause.entry(cause).or_default().insert((number, protocol.name()));
         }
@@ -272,7 +272,7 @@ fn summarise(
     owner: impl Fn(&IpAddr) -> Option<String>,
     packets: impl Fn(&TransportAddr) -> u64,
 ) -> ServiceStatus {
-    let own_balancers = ports(service).filter_map(|port| balancers.get(&port));
+    let own_balancers = service.sockets().filter_map(|port| balancers.get(&port));
     ServiceStatus {
         namespace: service.name.namespace.to_string(),
         name: service.name.name.to_string(),
@@ -281,23 +281,10 @@ fn summarise(
         announced: None,
         policy: service.policy.to_string(),
         pods: pods(own_balancers.map(Arc::as_ref)),
-        packets: ports(service).map(|port| packets(&port)).sum(),
+        packets: service.sockets().map(|port| packets(&port)).sum(),
         troubles: service.troubles.iter().map(problem).collect(),
         ports: service.ports.iter().map(port_name).collect(),
     }
-}
-
-/// Each port of a Service on each of its addresses.
-pub(super) fn ports(service: &config::Service) -> impl Iterator<Item = TransportAddr> {
-    service.vips.iter().flat_map(|vip| {
-        service.ports.iter().filter_map(|port| Some((*vip, port.port, protocol(port)?)))
-    })
-}
-
-fn protocol(port: &IngressPort) -> Option<Protocol> {
-    [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
-        .into_iter()
-        .find(|protocol| port.protocol.eq_ignore_ascii_case(protocol.name()))
 }
 
 fn problem(condition: &ServiceCondition) -> ServiceProblem {

@@ -186,7 +186,7 @@ impl Manifest {
                 let settings = common.settings(load)?;
                 vec![common.pod(&settings)?]
             }
-            Action::Daemonset(daemonset) => vec![daemonset.document(load)?],
+            Action::Daemonset(daemonset) => daemonset.documents(load)?,
             Action::Rbac(rbac) => rbac.documents(load)?,
         };
         Ok(to_yaml(&documents))
@@ -194,14 +194,17 @@ impl Manifest {
 }
 
 impl Daemonset {
-    /// Builds the DaemonSet, with the host paths that it must mount. `load` resolves the flags to effective settings.
-    fn document(&self, load: impl Fn(&Flags) -> Settings) -> anyhow::Result<serde_json::Value> {
+    /// Builds the DaemonSet, and the Secret with its passwords. `load` resolves the flags to effective settings.
+    fn documents(
+        &self,
+        load: impl Fn(&Flags) -> Settings,
+    ) -> anyhow::Result<Vec<serde_json::Value>> {
         let Self { taint, common } = self;
         let settings = common.settings(load)?;
 
         let mut daemon_set = manifest::daemonset(&settings, &common.options(), *taint)?;
         manifest::mount_host_paths(&mut daemon_set, &common.host_paths(&settings));
-        Ok(daemon_set)
+        Ok(manifest::with_secret(daemon_set, &settings))
     }
 }
 
@@ -243,7 +246,7 @@ impl Install {
         let mut flags = self.flags_with_defaults(&user_settings);
         let settings = load(&flags);
         settings.manager().map_err(|problems| output::report_problems(&problems))?;
-        warn_of_ignored_or_exposed_settings(&settings);
+        warn_of_ignored_settings(&settings);
 
         let options = Options { in_cluster: true, ..self.common.options() };
         let mut documents = if self.narrow_roles {
@@ -281,8 +284,12 @@ impl Install {
 
     /// Returns the user's flags, plus the defaults of `manifest install` for the settings that the user has not set.
     fn flags_with_defaults(&self, user_settings: &Settings) -> Flags {
-        let mut defaults =
-            vec![("svc_enable", true), ("pools_enable", true), ("svc_takeover", false)];
+        let mut defaults = vec![
+            ("svc_enable", true),
+            ("pools_enable", true),
+            ("svc_takeover", false),
+            ("svc_protect_node", true),
+        ];
         let alternatives_to_arp = ["bgp_enable", "vip_routingtable", "vip_wireguard"];
         if !alternatives_to_arp.iter().any(|mode| user_settings.is_on(mode)) {
             defaults.push(("vip_arp", true));
@@ -327,6 +334,13 @@ impl Kubeadm {
 
 impl Common {
     fn pod(&self, settings: &Settings) -> anyhow::Result<serde_json::Value> {
+        for (variable, _) in manifest::passwords(settings) {
+            output::warning(&format!(
+                "a static Pod cannot refer to a Secret, so anyone who can read Pods sees {variable}; \
+                 use `manifest daemonset`, --secretName or --bgpSecretName"
+            ));
+        }
+
         let mut pod = manifest::pod(settings, &self.options())?;
         manifest::mount_host_paths(&mut pod, &self.host_paths(settings));
         Ok(pod)
@@ -363,7 +377,7 @@ impl Common {
     fn settings(&self, load: impl Fn(&Flags) -> Settings) -> anyhow::Result<Settings> {
         let settings = valid(load(&self.flags))?;
         ensure!(has_address(&settings) || !settings.is_on("cp_enable"), NO_ADDRESS);
-        warn_of_ignored_or_exposed_settings(&settings);
+        warn_of_ignored_settings(&settings);
         warn_of_startup_errors(&settings);
         Ok(settings)
     }
@@ -383,8 +397,8 @@ fn valid(settings: Settings) -> anyhow::Result<Settings> {
     Err(output::report_problems(&settings.problems))
 }
 
-/// Warns of settings that the manifest ignores, and of a secret that it would expose.
-fn warn_of_ignored_or_exposed_settings(settings: &Settings) {
+/// Warns of settings that the manifest ignores.
+fn warn_of_ignored_settings(settings: &Settings) {
     for notice in &settings.notices {
         output::warning(notice);
     }
@@ -395,13 +409,6 @@ fn warn_of_ignored_or_exposed_settings(settings: &Settings) {
             "{}: ignored, because each Pod uses the name of its Node",
             node.place()
         ));
-    }
-
-    if !settings.text("vip_secret").is_empty() {
-        output::warning(
-            "this manifest exposes the secret in plain text to anyone who can read Pods; \
-             store it in a Kubernetes Secret and pass --secretName",
-        );
     }
 }
 

@@ -3,6 +3,8 @@
 
 use std::path::Path;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use clap::Parser;
 use serde_json::{Value, json};
 
@@ -338,8 +340,36 @@ fn a_secret_is_referenced_but_not_printed() {
         assert_eq!(json!(found), json!([{ "name": "vip_secretname", "value": name }]));
     }
     let told = ("vip_secret", "JHNOYkxIbVBVbEg3eHBSY1JhZ2Z3aHZ0a1BrQ3RyWEs=");
-    let found = variables("daemonset --inCluster --secretName vip", &[told]);
+    let found = variables("pod --secretName vip", &[told]);
     assert!(json!(found).to_string().contains(told.1), "{found:?}");
+}
+
+#[test]
+fn passwords_are_only_in_a_secret_and_changing_one_restarts_the_pods() {
+    let bgp = "--bgp --peerAddress 10.0.0.1 --peerAS 65100";
+    for command in ["install --pool 10.9.0.0/24", "daemonset --services --inCluster"] {
+        for flag in ["--peerPass ", "--bgppeers 10.0.0.2:65100:"] {
+            let [first, second] = ["pa$$word", "other"].map(|password| {
+                run(&format!("kube-vip manifest {command} {bgp} {flag}{password}"), &[]).unwrap()
+            });
+            let (rest, daemon_set) = first.rsplit_once("---\n").unwrap();
+            let secret = parse(rest.rsplit("---\n").next().unwrap());
+            let (key, encoded) = secret["data"].as_object().unwrap().iter().next().unwrap();
+
+            let decoded = STANDARD.decode(encoded.as_str().unwrap()).unwrap();
+            assert!(decoded.ends_with(b"pa$$word") && !first.contains("pa$"), "{first}");
+            let reference = json!({ "key": key, "name": secret["metadata"]["name"] });
+            assert!(parse(daemon_set).to_string().contains(&reference.to_string()), "{first}");
+            assert!(!second.ends_with(daemon_set));
+        }
+    }
+}
+
+#[test]
+fn a_static_pod_escapes_what_a_kubelet_would_expand() {
+    let line =
+        "kube-vip manifest pod --services --bgp --peerAddress 10.0.0.1 --peerPass a$$b$(port)";
+    assert!(run(line, &[]).unwrap().contains("a$$$$b$$(port)"));
 }
 
 #[test]
@@ -494,8 +524,16 @@ fn agent_settings(manifest: &str) -> Settings {
     for variable in container["env"].as_array().unwrap() {
         let name = variable["name"].as_str().unwrap();
         assert!(variables.iter().all(|(known, _)| known != name), "{name} is set twice");
-        let text = variable["value"].as_str().unwrap_or_default();
-        variables.push((name.to_owned(), text.to_owned()));
+        let text = match variable["valueFrom"]["secretKeyRef"]["key"].as_str() {
+            Some(key) => {
+                let mut objects = manifest.split("\n---\n").map(parse);
+                let secret = objects.find(|object| object["kind"] == "Secret").unwrap();
+                let bytes = STANDARD.decode(secret["data"][key].as_str().unwrap());
+                String::from_utf8(bytes.unwrap()).unwrap()
+            }
+            None => variable["value"].as_str().unwrap_or_default().to_owned(),
+        };
+        variables.push((name.to_owned(), text));
     }
     resolve(&flags, &variables, None)
 }

@@ -17,7 +17,7 @@ impl Addresses {
     ///
     /// Unlike [`build`](Self::build), which adds all missing addresses, this normally avoids listing all of the
     /// kernel's addresses.
-    pub async fn build_from(
+    pub(crate) async fn build_from(
         &mut self,
         from: &CowSet<HeldAddress>,
         to: &CowSet<HeldAddress>,
@@ -42,7 +42,7 @@ impl Addresses {
     /// Unlike [`retire`](Self::retire), this lists all of the kernel's addresses only as a fallback: if there are many
     /// to remove, one was not added by this process, or a removal fails. So it assumes that the two sets cover all our
     /// addresses, and that no other program has left a VIP behind.
-    pub async fn retire_from(
+    pub(crate) async fn retire_from(
         &mut self,
         from: &CowSet<HeldAddress>,
         to: &CowSet<HeldAddress>,

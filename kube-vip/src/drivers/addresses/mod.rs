@@ -33,7 +33,7 @@ use crate::plan::HeldAddress;
 
 /// A failure to list, add or remove an address.
 #[derive(Debug, thiserror::Error)]
-pub enum AddressError {
+pub(crate) enum AddressError {
     #[error(transparent)]
     List(#[from] NetlinkError),
     /// The interface does not exist.
@@ -49,7 +49,7 @@ pub enum AddressError {
 
 /// The address changes and errors of one call. A failed address does not stop the others.
 #[derive(Debug, Default)]
-pub struct Report {
+pub(crate) struct Report {
     pub added: Vec<HeldAddress>,
     pub removed: Vec<HeldAddress>,
     /// Desired addresses that another program had already configured.
@@ -73,7 +73,7 @@ const BATCH_SIZE: usize = 64;
 const NO_FLAGS: u16 = 0;
 
 /// Reconciles the host's addresses with the desired VIPs.
-pub struct Addresses {
+pub(crate) struct Addresses {
     tag: u32,
     /// Addresses expire unless `build` refreshes them.
     expires: bool,
@@ -100,14 +100,14 @@ struct OwnAddress {
 }
 
 /// Returns whether an address on an interface is a VIP that moves between hosts.
-pub type FloatingVipFilter = Box<dyn Fn(&str, &IpAddr) -> bool + Send + Sync>;
+pub(crate) type FloatingVipFilter = Box<dyn Fn(&str, &IpAddr) -> bool + Send + Sync>;
 
 impl Addresses {
     /// Creates the manager of this host's VIP addresses.
     ///
     /// The addresses are tagged with a number derived from `instance`, which tells several agents on one host apart. So
     /// it must stay the same across restarts.
-    pub fn new(instance: &str) -> Self {
+    pub(crate) fn new(instance: &str) -> Self {
         // Without a sender, no shutdown is ever signalled. `end_with` sets the real channel.
         let (_, shutdown) = watch::channel(None);
         Self {
@@ -126,20 +126,20 @@ impl Addresses {
     }
 
     /// Sets the channel that is updated after each batch of changes.
-    pub fn set_progress(&mut self, progress: watch::Sender<Instant>) {
+    pub(crate) fn set_progress(&mut self, progress: watch::Sender<Instant>) {
         self.progress = progress;
     }
 
     /// Sets the channel that signals the agent's shutdown. Once it does, no further addresses are added, because adding
     /// thousands of them would take seconds.
-    pub fn end_with(&mut self, shutdown: watch::Receiver<Option<SignalKind>>) {
+    pub(crate) fn end_with(&mut self, shutdown: watch::Receiver<Option<SignalKind>>) {
         self.shutdown = shutdown;
     }
 
     /// Makes later calls take over the VIPs that another program has left on this host, by adopting or removing them.
     ///
     /// `is_floating` tells which addresses are VIPs that move between hosts. Only those are taken over.
-    pub fn take_over(&mut self, is_floating: FloatingVipFilter) {
+    pub(crate) fn take_over(&mut self, is_floating: FloatingVipFilter) {
         self.is_floating = is_floating;
     }
 
@@ -147,23 +147,23 @@ impl Addresses {
     ///
     /// Without that, a crash leaves the VIP configured on this host. The next owner uses the VIP as its NAT source, so
     /// replies from this host's backends would never reach it.
-    pub fn limit(&mut self, should_expire: bool) {
+    pub(crate) fn limit(&mut self, should_expire: bool) {
         self.expires = should_expire;
         self.next_refresh = Instant::now();
     }
 
     /// Sets whether addresses on `lo` get global scope, which routing daemons need to redistribute them.
-    pub fn set_global_scope(&mut self, global: bool) {
+    pub(crate) fn set_global_scope(&mut self, global: bool) {
         self.global_scope = global;
     }
 
     /// Whether addresses have a limited lifetime, and so need periodic refreshing.
-    pub fn are_limited(&self) -> bool {
+    pub(crate) fn are_limited(&self) -> bool {
         self.expires
     }
 
     /// Adds missing addresses, and repairs ours if their attributes have changed.
-    pub async fn build(&mut self, desired: &CowSet<HeldAddress>) -> Report {
+    pub(crate) async fn build(&mut self, desired: &CowSet<HeldAddress>) -> Report {
         let mut report = Report::default();
         if let Err(error) = self.add_or_renew(desired, &mut report).await {
             report.errors.push(error.into());
@@ -198,7 +198,7 @@ impl Addresses {
     }
 
     /// Removes our addresses that are no longer desired, from all interfaces.
-    pub async fn retire(&mut self, desired: &CowSet<HeldAddress>) -> Report {
+    pub(crate) async fn retire(&mut self, desired: &CowSet<HeldAddress>) -> Report {
         self.retain(|held| desired.contains(held)).await
     }
 
@@ -212,7 +212,7 @@ impl Addresses {
     }
 
     /// Removes all our addresses at shutdown.
-    pub async fn clear(&mut self) -> Report {
+    pub(crate) async fn clear(&mut self) -> Report {
         for HeldAddress { interface, address } in &self.foreign {
             info!(%address, %interface, "keeping an address that kube-vip did not add");
         }

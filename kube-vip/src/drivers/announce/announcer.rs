@@ -10,7 +10,7 @@ use crate::plan::Announcements;
 use crate::status::condition::{Code, Condition, HOST};
 
 /// A mechanism that advertises VIPs to the network.
-pub trait Announcer: Send + Sync {
+pub(crate) trait Announcer: Send + Sync {
     /// Precedes each [`Self::apply`].
     #[doc(hidden)]
     fn configure(&mut self, _config: &Config) {}

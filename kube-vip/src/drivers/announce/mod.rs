@@ -1,8 +1,8 @@
 //! Drivers that advertise VIPs: ARP/NDP, BGP and kernel routing tables.
 
 mod announcer;
-pub mod bgp;
-pub mod link;
-pub mod table;
+pub(crate) mod bgp;
+pub(crate) mod link;
+pub(crate) mod table;
 
-pub use announcer::Announcer;
+pub(crate) use announcer::Announcer;

@@ -16,27 +16,27 @@ pub(crate) use nftables::{remove_leftovers as remove_rules, remove_tunnel_fence,
 pub(crate) use sysctl::parameters::Sysctls;
 pub(crate) use sysctl::reserved_ports::PortReservation;
 
-pub use driver::{Balancer, Driver, DriverError};
-pub use ebpf::affinity::{Session, Sessions};
-pub use ebpf::attach::{Attachment, Egress, Ingress};
-pub use ebpf::cgroup::Sockets;
-pub use ebpf::cleanup::{CleanupReport, left_instances, remove_left};
+pub(crate) use driver::Balancer;
+pub use driver::Driver;
+pub use ebpf::affinity::Session;
+pub(crate) use ebpf::affinity::Sessions;
+pub(crate) use ebpf::attach::{Attachment, Egress, Ingress};
+pub(crate) use ebpf::cleanup::{left_instances, remove_left};
 pub use ebpf::clock::ClockWriter;
-pub use ebpf::dry_run::{
-    Action, DryRun, DryRunError, FlowRecord, Live, NextHop, Outcome, TableLookup,
-};
-pub use ebpf::ids::CapacityError;
-#[expect(deprecated, reason = "a released name")]
-pub use ebpf::ipv6::Whole;
-pub use ebpf::ipv6::{Ipv6Upgrade, Loaded, Loading};
-pub use ebpf::liveness::{RunningAgent, living};
-pub use ebpf::maps::Maps;
-pub use ebpf::object::{Hook, LoadError, Object, event};
-pub use ebpf::preload::{PreloadTask, PreloadedPrograms};
+pub use ebpf::dry_run::{Action, DryRun, Outcome};
+pub(crate) use ebpf::dry_run::{DryRunError, FlowRecord, Live, TableLookup};
+pub use ebpf::ipv6::Ipv6Upgrade;
+pub(crate) use ebpf::ipv6::Loaded;
+pub(crate) use ebpf::liveness::living;
+pub use ebpf::object::{Hook, Object, event};
+pub use ebpf::preload::PreloadTask;
+pub(crate) use ebpf::preload::PreloadedPrograms;
 pub use ebpf::records::{Flow, Key, Link, Put, Recorded, Records, ReplicationMaps, Translation};
 pub(crate) use ebpf::remedy::{explain as explain_load_error, find as remedy};
-pub use ebpf::snapshot::{FrontendSnapshot, MapSnapshot, Uplink};
-pub use ebpf::sync::{Changes, MapSync, SyncError, server};
-pub use ebpf::sys::{SysError, poll};
-pub use fence::{Fence, FenceError, LeaseError, Term};
-pub use fence_kind::FenceMechanism;
+pub use ebpf::snapshot::MapSnapshot;
+pub(crate) use ebpf::snapshot::Uplink;
+pub(crate) use ebpf::sync::{Changes, SyncError};
+pub use ebpf::sync::{MapSync, server};
+pub(crate) use ebpf::sys::{SysError, poll};
+pub use fence::{Fence, Term};
+pub(crate) use fence_kind::FenceMechanism;

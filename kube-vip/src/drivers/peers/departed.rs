@@ -111,7 +111,7 @@ impl Departed {
 mod tests {
     use super::*;
     use crate::config::Protocol;
-    use crate::drivers::dataplane::FrontendSnapshot;
+    use crate::drivers::dataplane::ebpf::snapshot::FrontendSnapshot;
     use crate::plan::{Grant, Vip};
 
     /// One VIP with the given owner and `(port, table seed)` frontends.

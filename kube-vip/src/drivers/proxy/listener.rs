@@ -32,7 +32,7 @@ pub(super) type Sockets = BTreeMap<SocketAddr, Vec<Socket>>;
 
 /// A listener's traffic counters.
 #[derive(Debug, Default)]
-pub struct Traffic {
+pub(crate) struct Traffic {
     /// Open client connections.
     pub connections: AtomicU64,
     /// Total requests received; in TCP mode, connections.

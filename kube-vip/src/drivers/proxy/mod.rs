@@ -29,7 +29,7 @@ pub(crate) use self::access_log::{dropped_lines, flush_access_log};
 #[cfg(feature = "testing")]
 pub(crate) use self::http::fuzzing;
 use self::listener::Listener;
-pub use self::listener::Traffic;
+pub(crate) use self::listener::Traffic;
 use self::selector::{Groups, Selector};
 use self::settings::Settings;
 use self::succession::Inherited;
@@ -40,7 +40,7 @@ use crate::plan::Proxy;
 
 /// All listeners and their threads.
 #[derive(Default)]
-pub struct Proxies {
+pub(crate) struct Proxies {
     listeners: BTreeMap<SocketAddr, Listener>,
     /// They accept until [`Self::close_outdated`].
     outdated_listeners: Vec<Listener>,
@@ -49,7 +49,7 @@ pub struct Proxies {
     /// That of a removed load balancer stays until its connections have ended.
     selectors: BTreeMap<String, Arc<Selector>>,
     affinity_groups: Groups,
-    /// What the previous agent has handed over, until the next [`Self::apply`].
+    /// What the previous agent has handed over, until the next [`Self::start_listeners`].
     inherited: Inherited,
     threads: Threads,
 }
@@ -59,22 +59,14 @@ impl UnwindSafe for Proxies {}
 impl RefUnwindSafe for Proxies {}
 
 impl Proxies {
-    /// Reads the options that the plan does not carry. Call this before [`Self::apply`].
+    /// Reads the options that the plan does not carry. Call this before [`Self::start_listeners`].
     pub(crate) fn configure(&mut self, config: &Config) {
         self.settings = Settings::of_all(config);
     }
 
-    /// Starts, updates and stops listeners to match `wanted`, and returns the errors. A stopped listener's connections
-    /// stay open.
-    pub fn apply(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
-        let failures = self.start_listeners(wanted);
-        self.close_outdated();
-        failures
-    }
-
     /// Starts and updates listeners to match `wanted`, and returns the errors.
     ///
-    /// Unlike [`Self::apply`], it leaves unwanted listeners open until [`Self::close_outdated`]. Their VIP may still be
+    /// It leaves unwanted listeners open until [`Self::close_outdated`]. Their VIP may still be
     /// assigned, and clients that arrive meanwhile should be served rather than refused.
     pub(crate) fn start_listeners(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
         self.update_selectors(wanted);
@@ -113,7 +105,7 @@ impl Proxies {
     }
 
     /// The counters of the listener on `address`, if there is one.
-    pub fn traffic(&self, address: &SocketAddr) -> Option<Arc<Traffic>> {
+    pub(crate) fn traffic(&self, address: &SocketAddr) -> Option<Arc<Traffic>> {
         self.listeners.get(address).map(Listener::traffic)
     }
 

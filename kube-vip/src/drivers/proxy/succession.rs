@@ -71,7 +71,7 @@ impl Proxies {
     }
 
     /// Stores the listening sockets and session affinity entries that the previous agent has exported with
-    /// [`Self::hand_over`]. The next [`Self::apply`] uses them.
+    /// [`Self::hand_over`]. The next [`Self::start_listeners`] uses them.
     pub(crate) fn take_over(&mut self, handover: Handover, descriptors: Vec<OwnedFd>) {
         for (address, socket) in handover.sockets.into_iter().zip(descriptors) {
             self.inherited.sockets.entry(address).or_default().push(socket.into());

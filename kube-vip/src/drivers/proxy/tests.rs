@@ -15,7 +15,9 @@ const PORT: u16 = 8080;
 fn listen_on(proxies: &mut Proxies, address: Ipv4Addr) -> Vec<String> {
     let proxy =
         Proxy { name: "web".into(), here: true, trust: None, all_down: false, upstreams: vec![] };
-    proxies.apply(&BTreeMap::from([((address, PORT).into(), proxy)]))
+    let errors = proxies.start_listeners(&BTreeMap::from([((address, PORT).into(), proxy)]));
+    proxies.close_outdated();
+    errors
 }
 
 /// Connects until `is_done`, and returns the number of refusals.

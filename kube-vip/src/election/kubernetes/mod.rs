@@ -20,8 +20,3 @@ mod writer;
 pub use candidacy::{Candidacy, ElectionStore, ServiceElection};
 pub use candidates::Candidates;
 pub use registry::RegistrySettings;
-
-#[deprecated = "renamed to `ElectionStore`"]
-pub type By = ElectionStore;
-#[deprecated = "renamed to `ServiceElection`"]
-pub type ForServices = ServiceElection;

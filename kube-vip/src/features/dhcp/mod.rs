@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 #[cfg(feature = "testing")]
-pub use self::record::dhcp_record;
+pub(crate) use self::record::dhcp_record;
 use self::runner::Runner;
 #[cfg(feature = "testing")]
 pub(crate) use self::socket::parse as parse_frame;
@@ -39,7 +39,7 @@ use crate::plan::NetworkPlan;
 pub(super) const REGISTRATION: Registration = register::<Dhcp>("dhcp");
 
 /// Handle of the DHCP task. Dropping it does not release leases, so that the next owner can renew them.
-pub struct Dhcp {
+pub(crate) struct Dhcp {
     inputs: watch::Sender<Option<Inputs>>,
     bindings: watch::Receiver<Option<DhcpBindings>>,
     reports: watch::Receiver<BTreeMap<String, Report>>,
@@ -57,7 +57,7 @@ struct Inputs {
 
 /// The state of one client.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub(crate) struct Report {
     /// The protocol state, `standby` if another node runs the client, or `failed`.
     pub state: &'static str,
     /// The lease, with times since boot.
@@ -70,7 +70,7 @@ impl Dhcp {
     /// Starts the background task that runs the DHCP clients. It stays idle until the first client is configured.
     ///
     /// Leases are shared with the other nodes through `store`. Without one, those nodes learn the addresses from DNS.
-    pub fn start(store: Option<Store>, events: Events) -> Self {
+    pub(crate) fn start(store: Option<Store>, events: Events) -> Self {
         let inputs = watch::Sender::default();
         let (bindings_sender, bindings) = watch::channel(None);
         let (reports_sender, reports) = watch::channel(BTreeMap::new());
@@ -89,19 +89,19 @@ impl Dhcp {
     }
 
     /// The recorded leases; `None` until they have been read.
-    pub fn bindings(&self) -> watch::Receiver<Option<DhcpBindings>> {
+    pub(crate) fn bindings(&self) -> watch::Receiver<Option<DhcpBindings>> {
         self.bindings.clone()
     }
 
     /// The indices of the interfaces that clients still need. A VLAN link must stay until the last DHCP release message
     /// has been sent on it.
-    pub fn interfaces(&self) -> watch::Receiver<BTreeSet<u32>> {
+    pub(crate) fn interfaces(&self) -> watch::Receiver<BTreeSet<u32>> {
         self.interfaces.clone()
     }
 
     /// Hands a new configuration and plan to the background task, which runs the plan's clients and releases the leases
     /// of those that have left the configuration. `owns` tells whether this host owns a VIP at that moment.
-    pub fn apply(
+    pub(crate) fn apply(
         &self,
         config: &Arc<Config>,
         plan: &NetworkPlan,
@@ -118,7 +118,7 @@ impl Dhcp {
     }
 
     /// The state of the client with this key.
-    pub fn report(&self, key: &str) -> Option<Report> {
+    pub(crate) fn report(&self, key: &str) -> Option<Report> {
         self.reports.borrow().get(key).cloned()
     }
 }

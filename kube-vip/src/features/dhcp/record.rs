@@ -144,7 +144,7 @@ fn decode_server((id, next_hop): &(String, String)) -> Option<Server> {
 /// A fuzz target: parses `bytes` as a lease record, and asserts that an expired lease never yields an address.
 #[doc(hidden)]
 #[cfg(feature = "testing")]
-pub fn dhcp_record(bytes: &[u8]) {
+pub(crate) fn dhcp_record(bytes: &[u8]) {
     if let Some(record) = Record::parse(&String::from_utf8_lossy(bytes)) {
         let has_expired = record.lease(Duration::ZERO).expires_at.is_zero();
         let may_be_outdated = false;

@@ -69,8 +69,8 @@ impl Driver for EgressFeature {
     }
 }
 
-/// For a Service with `kube-vip.io/egress-strict`, describes the connections that are dropped because it has no VIP to
-/// translate them to, followed by the remedy. Returns `None` if there are none.
+/// Describes the connections that are dropped because a Service has no VIP to translate them to,
+/// followed by the remedy. Returns `None` if there are none.
 fn dropped_traffic(config: &Config, name: &Name, egress: &EgressService) -> Option<&'static str> {
     if egress.vips.is_empty() {
         return Some("outside connections; give it an address and valid annotations");
@@ -78,7 +78,8 @@ fn dropped_traffic(config: &Config, name: &Name, egress: &EgressService) -> Opti
 
     let serves_ipv6 = config.services.get(name)?.vips.iter().any(IpAddr::is_ipv6);
     let translates_ipv6 = egress.vips.iter().any(IpAddr::is_ipv6);
-    (serves_ipv6 && !translates_ipv6).then_some("IPv6 connections; set kube-vip.io/egress-ipv6")
+    (config.features.strict_egress.contains(name) && serves_ipv6 && !translates_ipv6)
+        .then_some("IPv6 connections; set kube-vip.io/egress-ipv6")
 }
 
 /// The addresses of the local Pods whose connections `service` translates to `vip`.
@@ -121,11 +122,7 @@ impl Feature for EgressFeature {
 
         // While a Service has `kube-vip.io/egress-strict`, all local Pods are followed, not only those with egress.
         let api = NodePods::new(cluster.server.clone(), settings.namespace.clone(), node.clone());
-        egress.pods = pods::follow_with_strict_mode(
-            api,
-            egress.services.subscribe(),
-            egress.is_strict.subscribe(),
-        );
+        egress.pods = pods::follow(api, egress.services.subscribe(), egress.is_strict.subscribe());
 
         startup.watch(egress.ports.clone());
         startup.watch(egress.pods.clone());
@@ -142,8 +139,7 @@ impl Feature for EgressFeature {
         view.egress_ports = Arc::clone(&self.ports.borrow());
     }
 
-    /// Warns about each Service whose `kube-vip.io/egress-strict` drops connections for lack of a VIP to translate them
-    /// to.
+    /// Warns about each Service whose connections are dropped for lack of a VIP to translate them to.
     ///
     /// A status request may ask about only some Services. `applied.selects` tests for that.
     fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
@@ -151,11 +147,10 @@ impl Feature for EgressFeature {
 
         let mut warnings = Vec::new();
         for (name, service) in &config.egress.services {
-            if config.features.strict_egress.contains(name)
-                && applied.selects([&name.to_string()])
+            if applied.selects([&name.to_string()])
                 && let Some(traffic) = dropped_traffic(config, name, service)
             {
-                let message = format!("{name}: egress-strict drops its Pods' {traffic}");
+                let message = format!("{name}: egress drops its Pods' {traffic}");
                 warnings.push(Code::EgressFailed.about(name, message));
             }
         }

@@ -45,7 +45,7 @@ const RESTART_TIME: Duration = Duration::from_secs(60);
 const UNKNOWN_POD_BLOCK_TIME: Duration = Duration::from_mins(10);
 
 /// The egress rules and port claims of one instance.
-pub struct Egress {
+pub(crate) struct Egress {
     instance: String,
     nat_tables: Tables,
     relay_tables: Tables,
@@ -61,7 +61,7 @@ pub struct Egress {
 impl Egress {
     /// Creates the egress driver for the kube-vip `instance`, which names its nftables tables. Nothing is written to
     /// the kernel yet.
-    pub fn new(instance: &str) -> Self {
+    pub(crate) fn new(instance: &str) -> Self {
         let nat_tables =
             Tables::new(format!("kube-vip-{instance}.egress"), Hook::SnatPostroutingFirst);
         let relay_tables = Tables::new(format!("kube-vip-{instance}.relay"), Hook::AfterConntrack);
@@ -88,7 +88,11 @@ impl Egress {
 
     /// Starts the task that claims source ports for this `node` in the shared `store`, as later plans need them.
     /// Returns a receiver for the claims of all nodes.
-    pub fn claim_ports(&self, store: Store, node: &str) -> watch::Receiver<Arc<EgressPorts>> {
+    pub(crate) fn claim_ports(
+        &self,
+        store: Store,
+        node: &str,
+    ) -> watch::Receiver<Arc<EgressPorts>> {
         let (sender, receiver) = watch::channel(Arc::default());
         let key = record::key(node, &self.instance);
         tokio::spawn(claims::run(store, node.to_owned(), key, self.requests.subscribe(), sender));
@@ -96,21 +100,11 @@ impl Egress {
     }
 
     /// Removes the rules that Go kube-vip has left.
-    pub fn remove_leftovers(&self) {
+    pub(crate) fn remove_leftovers(&self) {
         match leftovers::remove(&self.instance) {
             Ok(count) => info!(count, "removed egress rules of Go kube-vip"),
             Err(error) => warn!("egress_clean: failed to remove rules: {error}"),
         }
-    }
-
-    /// Writes the nftables rules for egress if they have changed. With `is_audit`, the periodic comparison with the
-    /// kernel, also restores deleted tables.
-    ///
-    /// This applies only `plan`. The rules that need further inputs, such as those for `kube-vip.io/egress-strict`, are
-    /// omitted.
-    pub fn apply(&mut self, plan: &EgressPlan, is_audit: bool) {
-        let strict_rules = None;
-        self.apply_rules(plan, &Policy::default(), strict_rules, is_audit);
     }
 
     /// Writes the nftables rules for egress if they have changed, and stores any error. Then asks for the source ports
@@ -296,7 +290,7 @@ impl Egress {
     ///
     /// # Errors
     /// The kernel refused.
-    pub fn clear(&mut self) -> anyhow::Result<bool> {
+    pub(crate) fn clear(&mut self) -> anyhow::Result<bool> {
         // A kernel without nftables has nothing to remove.
         let Ok(filter) = Filter::open() else { return Ok(false) };
         // A netdev table of the same name supplements the IPv4 and IPv6 relay tables.
@@ -311,7 +305,7 @@ impl Egress {
     }
 
     /// Why the rules do not match the plan.
-    pub fn error(&self) -> Option<&String> {
+    pub(crate) fn error(&self) -> Option<&String> {
         self.error.as_ref()
     }
 }

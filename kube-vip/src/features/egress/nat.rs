@@ -22,6 +22,7 @@ use crate::plan::egress::policy::{FixedPorts, ListedPort, Policy};
 use crate::plan::egress::{Nat, PodNat, Rule};
 use crate::view::Blocks;
 
+const DROPPED: &str = "dropped";
 const PODS: &str = "pods";
 const ROUTING: &str = "routing";
 const STATELESS: &str = "stateless";
@@ -78,6 +79,18 @@ fn write_pod_chain(
         if let Some(tunnel_mark) = policy.marks.get(&rule.vip) {
             route_into_tunnel(out, nat, address, rule, *tunnel_mark);
         }
+    }
+
+    for (name, service) in &pod.blocked {
+        let service_chain = &format!("blocked-{name}");
+        if out.declare_chain(DROPPED) {
+            out.add_rule(DROPPED, &[Count, Do(Verdict::Drop)]);
+        }
+        if out.declare_chain(service_chain) {
+            skip_cluster(out, service_chain, &nat.cluster);
+            add_selection_rules(out, service_chain, service, DROPPED);
+        }
+        out.add_rule(chain, &[Do(Verdict::Jump(service_chain))]);
     }
 }
 

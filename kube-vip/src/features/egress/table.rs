@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::linux::netfilter::{
-    Batch, Comparison, Expression, Family, Filter, Hook, Meta, NetfilterError, Register, Table,
-    Verdict, expiry,
+    Batch, Comparison, Expression, Family, Filter, Hook, Meta, NetfilterError, Register, Set,
+    Table, Verdict, address_set, expiry,
 };
 use crate::view::Blocks;
 
@@ -197,6 +197,11 @@ impl<'a> Writer<'a> {
         }
         filter.change(self.batch)?;
         Ok(self.chains)
+    }
+
+    /// Creates a set that rules fill with addresses. An existing one keeps its elements.
+    pub(super) fn declare_expiring_addresses(&mut self, name: &str) {
+        self.batch.add_set(self.table, Set { timeout: true, ..address_set(name, self.v4) });
     }
 
     /// Creates a chain unless it has been declared before. Returns whether it is new, so that the caller fills it only

@@ -8,7 +8,7 @@ use crate::view::Link;
 
 /// Why traffic cannot be mirrored as configured: an interface is missing, or the copies would loop. Returns `None` if
 /// it can, or if no mirror is configured.
-pub fn mirror_error(config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
+pub(crate) fn mirror_error(config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
     let Mirror { source, target } = config.mirror.as_ref()?;
     let cause = match (find_link(source, links), find_link(target, links)) {
         (None, _) => missing_interface(source, links),

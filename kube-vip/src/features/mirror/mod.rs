@@ -35,7 +35,7 @@ enum Direction {
 const DIRECTIONS: [Direction; 2] = [Direction::Ingress, Direction::Egress];
 
 /// The mirror filters of one instance.
-pub struct MirrorFilters {
+pub(crate) struct MirrorFilters {
     priority: u16,
     installed: Option<Mirror>,
     /// The interfaces that have been checked for an earlier agent's filters.
@@ -46,7 +46,7 @@ pub struct MirrorFilters {
 impl MirrorFilters {
     /// Creates the driver for a kube-vip `instance`, without touching the kernel. Each instance recognises its own TC
     /// filters by their priority, which is derived from its name.
-    pub fn new(instance: &str) -> Self {
+    pub(crate) fn new(instance: &str) -> Self {
         // Other products need priority 1, and the default is 49152.
         const FIRST_PRIORITY: u16 = 2;
         const PRIORITY_COUNT: u32 = 4096;
@@ -58,7 +58,12 @@ impl MirrorFilters {
     /// Installs the TC filters for the `wanted` mirror, and removes any others from the `uplinks`. An audit, the
     /// periodic comparison with the kernel, also restores filters that were deleted. Errors are logged and kept in
     /// `self.error`.
-    pub async fn apply(&mut self, wanted: Option<Mirror>, uplinks: BTreeSet<u32>, is_audit: bool) {
+    pub(crate) async fn apply(
+        &mut self,
+        wanted: Option<Mirror>,
+        uplinks: BTreeSet<u32>,
+        is_audit: bool,
+    ) {
         let is_outdated = self.installed != wanted
             || self.cleaned_uplinks != uplinks
             || (is_audit && self.is_any_filter_missing());
@@ -101,7 +106,7 @@ impl MirrorFilters {
 
     /// Removes this instance's mirror filters from these interfaces, and returns whether there were any. A clsact qdisc
     /// that was created for them is deleted too.
-    pub async fn remove(&self, interfaces: BTreeSet<u32>) -> Result<bool> {
+    pub(crate) async fn remove(&self, interfaces: BTreeSet<u32>) -> Result<bool> {
         let mut found = false;
         for index in interfaces {
             for direction in DIRECTIONS {
@@ -117,11 +122,6 @@ impl MirrorFilters {
             }
         }
         Ok(found)
-    }
-
-    /// Why traffic is not mirrored.
-    pub fn error(&self) -> Option<&String> {
-        self.error.as_ref()
     }
 
     /// Adds a TC filter in each direction of the interface `source` that copies its packets to `target`. It first adds

@@ -18,7 +18,7 @@ use crate::plan::{NetworkPlan, Sublink, SublinkKind};
 pub(super) const REGISTRATION: Registration = register::<Sublinks>("sublinks");
 
 /// The links of one instance.
-pub struct Sublinks {
+pub(crate) struct Sublinks {
     instance: String,
     groups: LinkGroups,
     /// The index and settings of each link that has been configured.
@@ -30,7 +30,7 @@ pub struct Sublinks {
 
 impl Sublinks {
     /// Creates the driver without changing the host.
-    pub fn new(instance: &str) -> Self {
+    pub(crate) fn new(instance: &str) -> Self {
         Self {
             instance: instance.to_owned(),
             groups: LinkGroups::of(instance),
@@ -44,7 +44,11 @@ impl Sublinks {
     /// link that has failed is retried only in an audit, the periodic comparison with the kernel.
     ///
     /// Returns each new error with the name of its link.
-    pub async fn build(&mut self, plan: &NetworkPlan, is_audit: bool) -> Vec<(String, String)> {
+    pub(crate) async fn build(
+        &mut self,
+        plan: &NetworkPlan,
+        is_audit: bool,
+    ) -> Vec<(String, String)> {
         self.configured.retain(|name, _| plan.links.contains_key(name));
         self.errors.retain(|name, _| plan.links.contains_key(name));
 
@@ -132,7 +136,7 @@ impl Sublinks {
     }
 
     /// Deletes the links that are no longer needed.
-    pub async fn retire(&self, plan: &NetworkPlan) -> anyhow::Result<()> {
+    pub(crate) async fn retire(&self, plan: &NetworkPlan) -> anyhow::Result<()> {
         if plan.stale_links.is_empty() {
             return Ok(());
         }
@@ -140,7 +144,7 @@ impl Sublinks {
     }
 
     /// Deletes all links and rules of the instance. Returns whether there were any links.
-    pub async fn clear(&self) -> anyhow::Result<bool> {
+    pub(crate) async fn clear(&self) -> anyhow::Result<bool> {
         let requests = Requests::open()?;
         let mut found = false;
         for group in self.groups.all() {
@@ -151,7 +155,7 @@ impl Sublinks {
     }
 
     /// The current errors, for status output.
-    pub fn errors(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn errors(&self) -> impl Iterator<Item = &String> {
         let rules_error = self.rules.as_ref().and_then(|result| result.as_ref().err());
         self.errors.values().chain(rules_error)
     }

@@ -39,7 +39,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENCY: usize = 4;
 
 /// The mappings of this host's VIPs.
-pub struct Upnp {
+pub(crate) struct Upnp {
     ports: Ports,
     mappers: BTreeMap<IpAddr, (Interface, JoinSet<()>)>,
     tasks: JoinSet<()>,
@@ -47,7 +47,7 @@ pub struct Upnp {
 
 /// The ports to forward, whichever node owns them.
 #[derive(Clone)]
-pub struct Ports {
+pub(crate) struct Ports {
     shared: Arc<Shared>,
 }
 
@@ -75,7 +75,7 @@ struct Request {
 
 /// The mappings of one VIP.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub(crate) struct Report {
     /// The gateway's address on the link.
     pub gateway: Option<IpAddr>,
     /// The gateway's external IPv4 address.
@@ -86,7 +86,7 @@ pub struct Report {
 
 /// The state of a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
+pub(crate) enum State {
     /// The port is forwarded; the mapping expires at this time.
     Mapped(Instant),
     /// The gateway has no UPnP-controlled IPv6 firewall. This is not an error.
@@ -97,7 +97,7 @@ pub enum State {
 
 impl Upnp {
     /// Creates an idle driver.
-    pub fn new(events: Events) -> Self {
+    pub(crate) fn new(events: Events) -> Self {
         let shared = Shared {
             // The ports that the configuration asks to forward.
             requests: watch::Sender::default(),
@@ -122,23 +122,23 @@ impl Upnp {
     }
 
     /// Returns the handle through which new configurations tell this driver which ports to forward.
-    pub fn ports(&self) -> Ports {
+    pub(crate) fn ports(&self) -> Ports {
         self.ports.clone()
     }
 
     /// The external addresses of this host's Services; `None` for one that the gateway forwards nothing to.
-    pub fn external_addresses(&self) -> watch::Receiver<BTreeMap<Name, Option<IpAddr>>> {
+    pub(crate) fn external_addresses(&self) -> watch::Receiver<BTreeMap<Name, Option<IpAddr>>> {
         self.ports.shared.external.subscribe()
     }
 
     /// The state of all mappings.
-    pub fn reports(&self) -> BTreeMap<IpAddr, Report> {
+    pub(crate) fn reports(&self) -> BTreeMap<IpAddr, Report> {
         self.ports.shared.reports.borrow().clone()
     }
 
     /// Runs one task for each of the plan's VIPs that maintains its port mappings. The tasks of other VIPs are stopped,
     /// and a task whose interface has changed is restarted.
-    pub fn apply(&mut self, plan: &NetworkPlan) {
+    pub(crate) fn apply(&mut self, plan: &NetworkPlan) {
         let shared = &self.ports.shared;
 
         let outdated = self.mappers.extract_if(.., |vip, (interface, _task)| {
@@ -174,7 +174,7 @@ impl Ports {
     ///
     /// Call this before applying `config`, which may remove VIPs. A request to delete a mapping must have the VIP as
     /// its source address.
-    pub async fn configure(&self, config: &Config) {
+    pub(crate) async fn configure(&self, config: &Config) {
         let requests = requested_ports(config);
         let has_changed = send_if_changed(&self.shared.requests, requests.clone());
         if !has_changed {

@@ -12,7 +12,7 @@ use crate::plan::TunnelDevice;
 
 /// What a device reports about its peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PeerStats {
+pub(crate) struct PeerStats {
     /// Unix time; zero before the first.
     pub(super) handshake: u64,
     /// Bytes from the hub.
@@ -23,7 +23,7 @@ pub struct PeerStats {
 
 impl PeerStats {
     /// The time since the last handshake, by the wall clock.
-    pub fn handshake_age(&self) -> Option<Duration> {
+    pub(crate) fn handshake_age(&self) -> Option<Duration> {
         if self.handshake == 0 {
             return None;
         }

@@ -23,7 +23,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-pub use self::device::PeerStats;
+pub(crate) use self::device::PeerStats;
 use self::liveness::Liveness;
 #[cfg(feature = "testing")]
 pub(crate) use self::userspace::parse_stats;
@@ -41,7 +41,7 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: Duration = Duration::from_secs(30);
 
 /// The tunnels of one instance.
-pub struct Tunnels {
+pub(crate) struct Tunnels {
     group: u32,
     /// By VIP.
     options: BTreeMap<IpAddr, TunnelOptions>,
@@ -61,7 +61,7 @@ struct Failure {
 }
 
 /// A device that has its peer.
-pub struct Session {
+pub(crate) struct Session {
     config: Arc<Tunnel>,
     device: TunnelDevice,
     options: TunnelOptions,
@@ -75,7 +75,7 @@ pub struct Session {
 
 impl Tunnels {
     /// Creates the WireGuard driver for a kube-vip `instance`, without changing the host.
-    pub fn new(instance: &str) -> Self {
+    pub(crate) fn new(instance: &str) -> Self {
         Self {
             group: LinkGroups::of(instance).wireguard(),
             options: BTreeMap::new(),
@@ -89,7 +89,7 @@ impl Tunnels {
 
     /// Prepares the WireGuard devices for `plan`: disconnects outdated ones, creates missing ones, and writes the
     /// nftables rules. With `is_audit`, the periodic comparison with the kernel, also restores deleted rules.
-    pub async fn build(&mut self, plan: &WireGuardPlan, is_audit: bool) {
+    pub(crate) async fn build(&mut self, plan: &WireGuardPlan, is_audit: bool) {
         self.forget_old_failures(plan);
         self.disconnect_outdated(plan).await;
 
@@ -147,7 +147,7 @@ impl Tunnels {
     ///
     /// `is_open` tells whether nftables lets a VIP's tunnel send, which is so only while this host owns the VIP. With
     /// `is_audit`, the periodic comparison with the kernel, running tunnels are repaired too.
-    pub async fn connect(
+    pub(crate) async fn connect(
         &mut self,
         plan: &WireGuardPlan,
         is_audit: bool,
@@ -251,7 +251,7 @@ impl Tunnels {
     ///
     /// # Errors
     /// The kernel refused.
-    pub async fn retire(
+    pub(crate) async fn retire(
         &mut self,
         stale: impl IntoIterator<Item = (&String, &TunnelDevice)>,
     ) -> anyhow::Result<()> {
@@ -269,7 +269,7 @@ impl Tunnels {
     ///
     /// # Errors
     /// The kernel refused.
-    pub async fn clear(&mut self, links: &BTreeMap<String, Link>) -> anyhow::Result<bool> {
+    pub(crate) async fn clear(&mut self, links: &BTreeMap<String, Link>) -> anyhow::Result<bool> {
         let mut stale = BTreeMap::new();
         for (name, link) in links {
             if link.group == self.group {
@@ -291,22 +291,22 @@ impl Tunnels {
     }
 
     /// Reads handshakes and counters from the devices, and probes silent hubs.
-    pub async fn poll(&mut self) {
+    pub(crate) async fn poll(&mut self) {
         join_all(self.sessions.values_mut().map(Session::poll)).await;
     }
 
     /// A tunnel's session, if this host runs it.
-    pub fn session(&self, name: &str) -> Option<&Session> {
+    pub(crate) fn session(&self, name: &str) -> Option<&Session> {
         self.sessions.get(name)
     }
 
     /// Recent setup errors, by VIP.
-    pub fn errors(&self) -> impl Iterator<Item = (&IpAddr, &String)> {
+    pub(crate) fn errors(&self) -> impl Iterator<Item = (&IpAddr, &String)> {
         self.failures.iter().map(|(vip, failure)| (vip, &failure.error))
     }
 
     /// The VIPs that another host should try.
-    pub fn abandoned(&self) -> impl Iterator<Item = &IpAddr> {
+    pub(crate) fn abandoned(&self) -> impl Iterator<Item = &IpAddr> {
         self.failures.iter().filter(|(_, failure)| failure.is_abandoned).map(|(vip, _)| vip)
     }
 }

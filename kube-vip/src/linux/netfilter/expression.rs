@@ -1,5 +1,7 @@
 //! Encodes nftables expressions. Each reads or writes a register, and the first failed match ends the rule.
 
+use std::time::Duration;
+
 use super::attributes::Attributes;
 use super::nfta;
 use crate::config::Protocol;
@@ -169,6 +171,12 @@ pub(crate) enum Expression<'r> {
     Compare(Register, Comparison, &'r [u8]),
     /// Matches if the register's value is in the named set.
     In(Register, &'r str),
+    /// Adds the register's value to a set with timeouts, unless it is there.
+    Insert {
+        key: Register,
+        set: &'r str,
+        lifetime: Duration,
+    },
     /// Applies the verdict from the named map. A missing key continues with the next rule.
     Map(Register, &'r str),
     /// Applies the verdict from an anonymous map.
@@ -292,6 +300,7 @@ impl Expression<'_> {
             Self::Mask(..) | Self::SetBits(..) => "bitwise",
             Self::Value(..) | Self::In(..) | Self::Map(..) | Self::AnonymousMap(..) => "lookup",
             Self::Put(..) | Self::Do(_) => "immediate",
+            Self::Insert { .. } => "dynset",
             Self::Hash { .. } => "hash",
             Self::NetworkOrder(_) => "byteorder",
             Self::Compare(..) => "cmp",
@@ -360,6 +369,12 @@ impl Expression<'_> {
             Self::AnonymousMap(key, AnonymousSet(id)) => {
                 lookup(out, ANONYMOUS_NAME, key, Some(VERDICT_REGISTER));
                 out.u32(nfta::LOOKUP_SET_ID, id);
+            }
+            Self::Insert { key, set, lifetime } => {
+                out.text(nfta::DYNSET_SET_NAME, set)
+                    .u32(nfta::DYNSET_OP, libc::NFT_DYNSET_OP_ADD.cast_unsigned())
+                    .u32(nfta::DYNSET_SREG_KEY, key.number())
+                    .u64(nfta::DYNSET_TIMEOUT, lifetime.as_millis() as u64);
             }
 
             // An immediate writes a constant: data to a register (`Put`), or a verdict to the verdict register (`Do`).

@@ -12,6 +12,7 @@ mod keys;
 mod legacy;
 mod modules;
 mod nfta;
+pub(crate) mod open_ports;
 mod ruleset;
 mod selector;
 mod socket;

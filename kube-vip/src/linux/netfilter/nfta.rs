@@ -142,3 +142,8 @@ pub(super) const TARGET_INFO: u16 = 3;
 
 pub(super) const MATCH_NAME: u16 = 1;
 pub(super) const MATCH_INFO: u16 = 3;
+
+pub(super) const DYNSET_SET_NAME: u16 = 1;
+pub(super) const DYNSET_OP: u16 = 3;
+pub(super) const DYNSET_SREG_KEY: u16 = 4;
+pub(super) const DYNSET_TIMEOUT: u16 = 6;

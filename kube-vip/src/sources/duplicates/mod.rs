@@ -24,7 +24,7 @@ pub(crate) const IPVS_DEVICE: &str = "kube-ipvs0";
 
 /// The Ethernet segment on which to probe for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Segment {
+pub(crate) struct Segment {
     /// The interface index.
     pub interface: u32,
     /// The interface's MAC address.
@@ -49,7 +49,7 @@ impl Segment {
 
 /// The inputs of duplicate address detection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProbeTargets {
+pub(crate) struct ProbeTargets {
     /// Addresses that Services request.
     pub addresses: BTreeMap<IpAddr, Segment>,
     /// Node addresses, probed to learn the nodes' MAC addresses.
@@ -58,7 +58,7 @@ pub struct ProbeTargets {
 
 /// The result of probing for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProbeResult {
+pub(crate) enum ProbeResult {
     /// The address is free.
     Nobody,
     /// The host with this MAC address uses the address. Nodes do not count, since another agent may already have
@@ -67,13 +67,13 @@ pub enum ProbeResult {
 }
 
 /// Probe results. An address has no entry until its first probe completes.
-pub type ProbeResults = BTreeMap<IpAddr, ProbeResult>;
+pub(crate) type ProbeResults = BTreeMap<IpAddr, ProbeResult>;
 
 /// Spawns a task that uses ARP and NDP probes to detect whether other hosts use the requested addresses, and returns a
 /// channel with the results. The task ends when either channel closes.
 ///
 /// A free address is probed once. One that is in use is probed until it has been silent for long enough.
-pub fn follow(mut requests: watch::Receiver<ProbeTargets>) -> watch::Receiver<ProbeResults> {
+pub(crate) fn follow(mut requests: watch::Receiver<ProbeTargets>) -> watch::Receiver<ProbeResults> {
     let (sender, receiver) = watch::channel(ProbeResults::new());
     tokio::spawn(async move {
         let mut histories: BTreeMap<IpAddr, ProbeHistory> = BTreeMap::new();
@@ -137,10 +137,3 @@ async fn probe_due(
         histories.entry(address).or_default().record_probe(result, finished);
     }
 }
-
-#[deprecated = "renamed to `ProbeTargets`"]
-pub type Questions = ProbeTargets;
-#[deprecated = "renamed to `ProbeResult`"]
-pub type Answer = ProbeResult;
-#[deprecated = "renamed to `ProbeResults`"]
-pub type Answers = ProbeResults;

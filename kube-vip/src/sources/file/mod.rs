@@ -6,5 +6,5 @@ mod origin;
 mod watch;
 
 pub(crate) use names::resolve_names;
-pub use origin::Origin;
-pub use watch::watch;
+pub(crate) use origin::Origin;
+pub(crate) use watch::watch;

@@ -29,7 +29,7 @@ const MAX_READ_FAILURES: u32 = 3;
 
 /// Watches the file that `config` was loaded from, if any, until the source is dropped. SIGHUP triggers an immediate
 /// check.
-pub fn watch(origin: Origin, config: Config) -> Source {
+pub(crate) fn watch(origin: Origin, config: Config) -> Source {
     let name = origin.name();
     let changes = watch_every(INTERVAL, origin, Arc::new(config.clone()));
     Source { name, config, ports: ServicePorts::default(), changes }

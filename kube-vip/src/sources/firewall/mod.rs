@@ -41,17 +41,17 @@ const PAUSE_FACTOR: u32 = 200;
 
 /// The frontends to check the firewall rules against.
 #[derive(Clone, Default, PartialEq)]
-pub struct Balanced {
+pub(crate) struct Balanced {
     pub frontends: CowMap<TransportAddr, Arc<Frontend>>,
     /// Whether the nftables data plane is in use, in which case conntrack has the VIP as the original destination.
     pub by_nftables: bool,
 }
 
 /// Warnings by chain and frontend, which stay the same when a firewall is reloaded.
-pub type Warnings = BTreeMap<(String, TransportAddr), String>;
+pub(crate) type Warnings = BTreeMap<(String, TransportAddr), String>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub(crate) struct Report {
     pub warnings: Warnings,
     pub proxy_ports: ProxyPorts,
 }
@@ -91,13 +91,6 @@ impl From<Arc<Firewall>> for Planned {
     fn from(firewall: Arc<Firewall>) -> Self {
         Self { firewall, ..Self::default() }
     }
-}
-
-/// Spawns a task that checks the host's firewall rules against the `frontends` whenever either changes, and publishes
-/// the findings. The check assumes that the eBPF programs, not netfilter, translate every frontend's packets.
-pub fn follow(frontends: watch::Receiver<Balanced>) -> watch::Receiver<Report> {
-    let rules = follow_rules_once_needed(frontends.clone());
-    follow_planned(frontends, rules)
 }
 
 /// Returns a channel with the host's current firewall rules. It has no rules, and none are read, until `balanced` has

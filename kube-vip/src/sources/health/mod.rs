@@ -46,12 +46,7 @@ const MAX_CONCURRENT_PROBES: usize = 512;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The current result of each health check.
-pub type Healths = BTreeMap<Check, Health>;
-
-/// Runs the wanted checks until all receivers are dropped. Receivers are notified when a backend goes up or down.
-pub fn follow(wanted: watch::Receiver<BTreeSet<Check>>) -> watch::Receiver<Healths> {
-    Checks::default().follow(wanted)
-}
+pub(crate) type Healths = BTreeMap<Check, Health>;
 
 /// The running checks.
 pub(crate) struct Checks {
@@ -85,23 +80,6 @@ impl Checks {
     /// The checks whose backend is down because it accepts no connections.
     pub(crate) fn unreachable(&self) -> BTreeSet<Check> {
         self.unreachable.borrow().clone()
-    }
-
-    /// Spawns a task that keeps exactly the `wanted` health checks running, and returns a channel with their results.
-    /// The task ends when either channel closes.
-    fn follow(mut self, mut wanted: watch::Receiver<BTreeSet<Check>>) -> watch::Receiver<Healths> {
-        let receiver = self.subscribe();
-        tokio::spawn(async move {
-            loop {
-                let no_saved_results = Verdicts::new();
-                self.set(&wanted.borrow_and_update(), &no_saved_results);
-                tokio::select! {
-                    () = self.healths.closed() => return,
-                    changed = wanted.changed() => if changed.is_err() { return },
-                }
-            }
-        });
-        receiver
     }
 
     /// Stops all health checks. First waits up to [`FINISH_TIMEOUT`] for the probes in progress, which each hold a read

@@ -13,6 +13,22 @@ fn check(backend: SocketAddr, probe: Probe) -> Check {
     Check { backend, how: HealthCheck { probe, period, timeout, ..HealthCheck::TCP } }
 }
 
+/// Keeps the `wanted` checks running, and returns their results.
+fn follow(mut wanted: watch::Receiver<BTreeSet<Check>>) -> watch::Receiver<Healths> {
+    let mut checks = Checks::default();
+    let results = checks.subscribe();
+    tokio::spawn(async move {
+        loop {
+            checks.set(&wanted.borrow_and_update(), &Verdicts::new());
+            tokio::select! {
+                () = checks.healths.closed() => return,
+                changed = wanted.changed() => if changed.is_err() { return },
+            }
+        }
+    });
+    results
+}
+
 fn get() -> Probe {
     Probe::Http(HttpProbe {
         path: "/healthz".into(),

@@ -91,8 +91,7 @@ pub(super) fn config(
         outlier_detection: manager.outlier_detection,
         announce_interval: manager.announce_interval,
         prometheus_server: manager.prometheus_server,
-        // The setting only restricts what remote clients of the metrics server see.
-        prometheus_details: manager.prometheus_details || manager.prometheus_server.is_none(),
+        prometheus_details: manager.prometheus_details,
         health_check_port: manager.health_check_port,
         xdp_mode: manager.xdp_mode,
         cgroup_root: manager.cgroup_root.clone(),

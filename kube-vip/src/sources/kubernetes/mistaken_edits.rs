@@ -1,4 +1,5 @@
-//! Keeps a served Service where it is when an edit of its interface, VLAN, DHCP or node annotations is unusable.
+//! Keeps a served Service where it is when an edit of its interface, VLAN, DHCP, node or egress annotations is
+//! unusable.
 //!
 //! Defaults could expose it on a network or node that the annotation was meant to avoid, so it keeps the previous
 //! values. Only a running agent knows those.
@@ -12,11 +13,19 @@ use kube_vip_kubernetes::services::{Name, Service, Services};
 use super::claims::interfaces;
 use super::{addresses, link_addresses, network, pools};
 use crate::config::{ServiceCondition, VipInterface};
+use crate::plan::egress;
 use crate::sources::links::Links;
 use crate::sources::preflight::{missing_interface, primary_name};
 
 /// The annotations with which a mistake would end the Service.
-const ANNOTATIONS: [&str; 8] = [
+const ANNOTATIONS: [&str; 15] = [
+    "egress",
+    "egress-allowed-networks",
+    "egress-denied-networks",
+    "egress-destination-ports",
+    "egress-ipv6",
+    "egress-source-ports",
+    "egress-strict",
     "hwaddr",
     "loadbalancerHostname",
     "macvlanName",
@@ -59,7 +68,7 @@ impl MistakenEdits {
     }
 
     /// Undoes the edits that have made a served Service's annotations unusable, so that a typo does not take it
-    /// offline. This covers the annotations that choose its interface, VLAN, DHCP settings and nodes.
+    /// offline. This covers the annotations that choose its interface, VLAN, DHCP settings, nodes and egress.
     ///
     /// Changes only the agent's copy in `services`, and returns a warning for each.
     pub(super) fn revert(
@@ -106,12 +115,13 @@ fn with_annotations_of(previous: &Service, service: &Service) -> Service {
     reverted
 }
 
-/// Fails if the Service's DHCP, node, VLAN or interface annotations are unusable on this host.
+/// Fails if the Service's egress, DHCP, node, VLAN or interface annotations are unusable on this host.
 fn check_annotations(
     name: &Name,
     service: &Service,
     host: &Interfaces<'_>,
 ) -> Result<(), ServiceCondition> {
+    egress::check_annotations(service)?;
     network::request::dhcp(name, service)?;
     let mut ignored_warnings = Vec::new();
     pools::annotations::node_rule(service, &mut ignored_warnings)?;

@@ -14,7 +14,7 @@ mod fair_share;
 mod feature_steps;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
-pub mod keepalived_vip;
+pub(crate) mod keepalived_vip;
 mod lease_name;
 mod link_addresses;
 mod mistaken_edits;
@@ -42,6 +42,6 @@ pub(crate) use capacity::{exceeds_least_limits, with_max_flows};
 pub(crate) use feature_steps::Publisher;
 pub(crate) use lease_name::lease_name;
 pub(crate) use node::{PoolWatches, follow_with_features};
-pub use node::{Watches, follow, follow_with_dhcp, least_limits};
+pub(crate) use node::{Watches, least_limits};
 pub(crate) use preview::{Admitted, preview, preview_admission};
-pub use reserved::Reserved;
+pub(crate) use reserved::Reserved;

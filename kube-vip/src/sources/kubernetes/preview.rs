@@ -10,21 +10,24 @@ use kube_vip_kubernetes::pools::policy::Policy;
 use kube_vip_kubernetes::services::{Name, Services, Slices};
 use tokio::time::timeout;
 
-use super::claims::{AdmissionInputs, Claims, server_address};
+use super::claims::{AdmissionInputs, Claims, OUTSIDE_POOL, WITHOUT_CONSENT, server_address};
 use super::control_plane::{self, Host};
 use super::link_addresses::LinkAddresses;
 use super::pools::Pools;
 use super::uplink;
-use crate::config::{Config, is_network};
+use crate::config::{Config, ServiceCondition, is_network};
 use crate::settings::Manager;
 use crate::sources::dns::Names;
 use crate::sources::links::Links;
+use crate::sources::routes::next_hops::NextHops;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct Admitted {
     pub(crate) refusals: BTreeMap<Name, String>,
+    /// The Services that keep an address which they would not get again.
+    pub(crate) warnings: Vec<(Name, ServiceCondition)>,
     /// The addresses of nodes and control planes.
     pub(crate) reserved: BTreeSet<IpAddr>,
 }
@@ -59,6 +62,7 @@ pub(crate) async fn preview_admission(
         nodes,
         node_link_addresses: &LinkAddresses::new(),
         links,
+        next_hops: NextHops::default(),
         interface: manager.interface.as_deref().unwrap_or_default(),
         control_plane: &[],
         api_server_url: server.server(),
@@ -70,7 +74,14 @@ pub(crate) async fn preview_admission(
     // Endpoints play no part in a refusal. Without `only_addresses`, the check covers all Services.
     let no_slices = Slices::default();
     let only_addresses = None;
-    for service in claims.admit(services, &no_slices, &inputs, only_addresses).refused {
+    let result = claims.admit(services, &no_slices, &inputs, only_addresses);
+    for (name, mut conditions) in result.conditions {
+        conditions.retain(|condition| [OUTSIDE_POOL, WITHOUT_CONSENT].contains(&condition.reason));
+        prediction
+            .warnings
+            .extend(conditions.into_iter().map(|condition| (name.clone(), condition)));
+    }
+    for service in result.refused {
         // Skip the conditions that only say that the Service is still pending.
         let conditions = service.troubles;
         if let Some(refusal) = conditions.into_iter().find(|condition| !condition.waits) {

@@ -48,10 +48,10 @@ const RETRY: Duration = Duration::from_secs(1);
 const MAX_VIP_EVENTS: usize = 32;
 
 /// Interfaces by name.
-pub type Links = BTreeMap<String, Link>;
+pub(crate) type Links = BTreeMap<String, Link>;
 
 /// Lists the current interfaces and their addresses.
-pub async fn snapshot() -> Result<Links, NetlinkError> {
+pub(crate) async fn snapshot() -> Result<Links, NetlinkError> {
     let requests = Requests::open()?;
 
     let mut query = LinkMessage::default();
@@ -75,7 +75,7 @@ fn driver(interface: &str) -> Option<String> {
 }
 
 /// Tracks the interfaces until all receivers are dropped. Fails only if the initial subscription or dump does.
-pub async fn follow() -> Result<watch::Receiver<Links>, NetlinkError> {
+pub(crate) async fn follow() -> Result<watch::Receiver<Links>, NetlinkError> {
     follow_with(EVENT_BUFFER).await
 }
 

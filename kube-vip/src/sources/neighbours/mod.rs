@@ -62,7 +62,7 @@ const PMTU_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The next hop of each wanted address.
-pub type Hops = BTreeMap<IpAddr, Hop>;
+pub(crate) type Hops = BTreeMap<IpAddr, Hop>;
 
 /// What the failure detector knows, which saves probes.
 pub(crate) struct Peers {
@@ -94,7 +94,7 @@ pub(crate) fn read(message: &RouteNetlinkMessage) -> Option<String> {
 
 /// Tracks the next hops of the wanted addresses until all receivers are dropped. Fails only on netlink errors; an
 /// unreachable address is a normal entry.
-pub async fn follow(
+pub(crate) async fn follow(
     wanted: watch::Receiver<BTreeSet<IpAddr>>,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {
     follow_paced(wanted, Peers::none()).await

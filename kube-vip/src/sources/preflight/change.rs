@@ -3,7 +3,7 @@
 use crate::config::{Config, Election};
 
 /// Checks that `new` can be applied at runtime. The error names the first setting that requires a restart.
-pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
+pub(crate) fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
     anyhow::ensure!(
         new.instance == old.instance,
         "instance: changing {:?} to {:?} requires a restart",

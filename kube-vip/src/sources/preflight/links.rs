@@ -18,7 +18,10 @@ const KUBE_IPVS: &str = "kube-ipvs0";
 
 /// Validates the host-dependent settings and returns all problems in one error. VIPs left by a killed agent are
 /// accepted.
-pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(), ConfigError> {
+pub(crate) fn check_host(
+    config: &Config,
+    links: &BTreeMap<String, Link>,
+) -> Result<(), ConfigError> {
     let mut validator = Validator { config, links, problems: Vec::new() };
     validator.check_interface();
     validator.check_uplinks();

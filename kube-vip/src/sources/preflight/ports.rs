@@ -12,7 +12,7 @@ const DYNAMIC_PORTS: PortRange = PortRange { first: 49152, last: u16::MAX };
 
 /// Checks that the kernel will not use `natPorts` as ephemeral ports. The sysctls are per network namespace and also
 /// apply to IPv6 (Linux Documentation/networking/ip-sysctl.rst).
-pub fn check_host_ports(config: &Config) -> Result<(), ConfigError> {
+pub(crate) fn check_host_ports(config: &Config) -> Result<(), ConfigError> {
     check(config, ephemeral_ports(), &reserved_ports().unwrap_or_default())
 }
 

@@ -119,7 +119,7 @@ impl Inputs {
 
 /// Sends `Hello` and `Goodbye` notices to all peers.
 #[derive(Clone, Debug)]
-pub struct Notifier {
+pub(crate) struct Notifier {
     notices: mpsc::Sender<(Kind, oneshot::Sender<bool>)>,
     inbox: Inbox,
 }
@@ -131,13 +131,8 @@ impl Notifier {
     }
 
     /// Notifies peers that this host's data plane is up, so that they probe it immediately.
-    pub async fn hello(&self) {
+    pub(crate) async fn hello(&self) {
         self.notify(Kind::Hello).await;
-    }
-
-    /// Notifies peers that this host's data plane is stopping. Returns once the notices are sent.
-    pub async fn goodbye(&self) {
-        self.notify(Kind::Goodbye).await;
     }
 
     /// Tells the peers that this host's data plane is stopping, and repeats that until they have stopped forwarding to
@@ -156,15 +151,6 @@ impl Notifier {
         let (reply, must_repeat) = oneshot::channel();
         self.notices.send((kind, reply)).await.is_ok() && must_repeat.await == Ok(true)
     }
-}
-
-/// Probes the targets until all receivers are dropped.
-pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, Notifier) {
-    // This caller has no list of interfaces or next hops, so both stay empty. Only ARP checks and the test for stateful
-    // firewalls need them.
-    let links = watch::Sender::default().subscribe();
-    let hops = watch::Sender::default().subscribe();
-    start(Inputs::new(targets), Results::default(), links, hops)
 }
 
 /// Spawns the failure detector, which probes the peers until all receivers of its results are dropped. Returns a

@@ -10,6 +10,12 @@ use super::peer_state::{GOODBYE_DELAY, INITIAL_TIMEOUT, LivenessProbe, PeerState
 use super::*;
 use crate::view::{Probe, ProbeReply, Served, Target};
 
+fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, Notifier) {
+    let links = watch::Sender::default().subscribe();
+    let hops = watch::Sender::default().subscribe();
+    start(Inputs::new(targets), Results::default(), links, hops)
+}
+
 fn answer_to(nonce: u64) -> Message {
     Message {
         kind: Kind::Answer,
@@ -340,7 +346,7 @@ async fn a_goodbye_is_verified_by_a_probe() {
         sleep(Duration::from_millis(2)).await;
         assert_ne!(known.borrow_and_update().get(&two), Some(&Probe::Left));
     }
-    notifier.goodbye().await;
+    notifier.notify(Kind::Goodbye).await;
     let left = known.wait_for(|probes| probes.get(&two) == Some(&Probe::Left));
     let left = tokio::time::timeout(Duration::from_millis(500), left);
     left.await.expect("at once").expect("the prober is running");
@@ -359,7 +365,7 @@ async fn silence_is_detected_and_notices_are_received() {
     // Probes go unanswered without eBPF programs, but notices still arrive.
     let (_aim, aimed) = targets(two, one);
     let (_known, notifier) = follow(aimed);
-    notifier.goodbye().await;
+    notifier.notify(Kind::Goodbye).await;
     let left = tokio::time::timeout(long, known.wait_for(until(Probe::Left)));
     left.await.expect("soon").expect("the prober is running");
 }

@@ -7,5 +7,5 @@ mod reporter;
 mod sessions;
 
 pub(crate) use connections::ConnectionEvents;
-pub use paths::PathEvents;
-pub use reporter::Reporter;
+pub(crate) use paths::PathEvents;
+pub(crate) use reporter::Reporter;

@@ -16,7 +16,7 @@ const EVENT_DELAY: Duration = Duration::from_secs(5);
 
 /// Tracks which degraded paths have been reported.
 #[derive(Default)]
-pub struct PathEvents {
+pub(crate) struct PathEvents {
     /// The description of each degraded path, by peer.
     degraded: BTreeMap<String, String>,
     reported: BTreeSet<String>,

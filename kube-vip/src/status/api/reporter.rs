@@ -19,7 +19,7 @@ use crate::status::history::conflicts::Claim;
 use crate::view::View;
 
 /// Writes to the API in the background; no call waits for the API server.
-pub struct Reporter {
+pub(crate) struct Reporter {
     events: Events,
     label: Option<Label>,
     service_labels: Option<ServiceLabels>,
@@ -31,7 +31,7 @@ pub struct Reporter {
 impl Reporter {
     /// Starts the tasks that write to the Kubernetes API: events, and if they are enabled, Node labels and Service
     /// statuses. `service_watch` is `None` unless Services are enabled.
-    pub fn start(
+    pub(crate) fn start(
         manager: &Manager,
         server: &Access,
         service_watch: Option<watch::Receiver<Option<Services>>>,

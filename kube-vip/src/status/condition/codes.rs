@@ -116,7 +116,7 @@ codes! {
         /// A port is left to a service proxy, but none serves it.
         NoServiceProxy(Kernel, Error, Fail):
             "start kube-proxy on this node",
-        /// `enable_service_security` is set, but not enforced.
+        /// `enable_service_security` or `svc_protect_node` is set, but not enforced.
         ServiceSecurityOff(Kernel, Warning, None):
             "let the agent use eBPF or nftables",
         /// A configured interface does not exist.
@@ -407,9 +407,12 @@ codes! {
     }
 
     "Services" {
-        /// The Service keeps an address that is no longer in its pool.
+        /// The Service keeps an address that is in no pool, and would not get it again.
         AddressOutsidePool(Service, Warning, None):
-            "extend the pool, or recreate the Service",
+            "extend the pool, or change the address",
+        /// The Service keeps another namespace's address, and would not get it again.
+        SharedWithoutConsent(Service, Warning, None):
+            "give both Services the same `kube-vip.io/allow-shared-ip`",
         /// The address is still being checked.
         AddressPending(Service, Warning, Fail):
             "wait a few seconds",

@@ -31,14 +31,14 @@ pub struct Claim {
 
 /// When a claim was first and last seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClaimTimes {
+pub(crate) struct ClaimTimes {
     pub first: Instant,
     pub last: Instant,
 }
 
 /// Recent claims, and when each VIP was last defended.
 #[derive(Debug, Default)]
-pub struct Conflicts {
+pub(crate) struct Conflicts {
     claims: BTreeMap<Claim, ClaimTimes>,
     defended: BTreeMap<IpAddr, Instant>,
 }
@@ -47,7 +47,7 @@ impl Conflicts {
     /// Records that another host has claimed a VIP, and returns whether to defend the VIP with an announcement (RFC
     /// 5227 §2.4 (c)). A VIP is defended at most once per `DEFEND_INTERVAL`, and never against a peer, because the
     /// election settles such a conflict.
-    pub fn note(&mut self, claim: Claim, is_from_peer: bool, now: Instant) -> bool {
+    pub(crate) fn note(&mut self, claim: Claim, is_from_peer: bool, now: Instant) -> bool {
         let address = claim.address;
         self.expire(now);
         self.record(claim, now);
@@ -73,11 +73,6 @@ impl Conflicts {
         }
     }
 
-    /// Recent claims to `address`.
-    pub fn of(&self, address: IpAddr, now: Instant) -> impl Iterator<Item = (&Claim, &ClaimTimes)> {
-        self.recent(now).filter(move |(claim, _)| claim.address == address)
-    }
-
     pub(crate) fn recent(&self, now: Instant) -> impl Iterator<Item = (&Claim, &ClaimTimes)> {
         self.claims.iter().filter(move |(_, times)| now.duration_since(times.last) < RETENTION)
     }
@@ -87,9 +82,6 @@ impl Conflicts {
         self.defended.retain(|_, at| now.duration_since(*at) < DEFEND_INTERVAL);
     }
 }
-
-#[deprecated = "renamed to `ClaimTimes`"]
-pub type Heard = ClaimTimes;
 
 #[cfg(test)]
 mod tests {
@@ -121,7 +113,7 @@ mod tests {
         let mut conflicts = Conflicts::default();
         let now = Instant::now();
         assert!(!conflicts.note(claim(1), true, now));
-        assert_eq!(conflicts.of(claim(1).address, now).count(), 1);
+        assert_eq!(conflicts.recent(now).count(), 1);
         assert!(conflicts.note(claim(2), false, now), "a stranger is answered all the same");
     }
 
@@ -134,12 +126,12 @@ mod tests {
         }
         let later = start + Duration::from_secs(60);
         conflicts.note(claim(0), false, later);
-        let count = |at: Instant| conflicts.of(claim(0).address, at).count();
+        let count = |at: Instant| conflicts.recent(at).count();
         assert_eq!(
             [count(later), count(start + RETENTION), count(later + RETENTION)],
             [MAX_CLAIMS, 1, 0]
         );
-        let (_, heard) = conflicts.of(claim(0).address, later).next().expect("a claim");
+        let (_, heard) = conflicts.recent(later).next().expect("a claim");
         assert_eq!((heard.first, heard.last), (start, later));
     }
 }

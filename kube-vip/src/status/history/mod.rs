@@ -1,5 +1,5 @@
 //! What the status remembers of past events.
 
-pub mod conflicts;
-pub mod owners;
+pub(crate) mod conflicts;
+pub(crate) mod owners;
 pub(crate) mod peer_macs;

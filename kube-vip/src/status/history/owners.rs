@@ -13,7 +13,7 @@ const MAX_FAILOVERS: usize = 20;
 
 /// A VIP's ownership changes since the agent started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub(crate) struct Changes {
     /// Number of times the owner changed.
     pub transitions: u64,
     /// Number of times this host became the owner.
@@ -22,7 +22,7 @@ pub struct Changes {
 
 /// The VIPs and their last owners.
 #[derive(Clone, Debug, Default)]
-pub struct Owners {
+pub(crate) struct Owners {
     records: CowMap<IpAddr, OwnerRecord>,
     /// The VIPs at the last update.
     vips: CowMap<IpAddr, Vip>,
@@ -56,7 +56,7 @@ impl OwnerRecord {
 impl Owners {
     /// Compares `vips` with those of the last call, and updates each VIP's history: how often its owner has changed,
     /// how often this host has taken it over, and the list of recent failovers.
-    pub fn note(&mut self, vips: &CowMap<IpAddr, Vip>) {
+    pub(crate) fn note(&mut self, vips: &CowMap<IpAddr, Vip>) {
         for Change { key: address, new: new_vip, .. } in self.vips.changes(vips) {
             // No history is kept for a VIP that was removed, or for one of the host's own addresses.
             let Some(vip) = new_vip.filter(|vip| !vip.host_address) else {
@@ -80,7 +80,7 @@ impl Owners {
         self.vips = vips.clone();
     }
 
-    pub fn changes(&self, address: &IpAddr) -> Changes {
+    pub(crate) fn changes(&self, address: &IpAddr) -> Changes {
         self.records.get(address).map_or_else(Changes::default, |known| known.changes)
     }
 }

@@ -20,7 +20,7 @@ use crate::features;
 use crate::text::words::{abridge, printable};
 
 /// Renders the status as tables.
-pub fn render(status: &Status, style: Style) -> String {
+pub(crate) fn render(status: &Status, style: Style) -> String {
     render_status(status, Omitted::default(), None, &ServerReport::default(), style)
 }
 

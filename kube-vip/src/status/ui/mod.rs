@@ -18,7 +18,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 /// What the page polls. It is not a stable interface.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(Default))]
-pub struct Overview {
+pub(crate) struct Overview {
     /// Has only the first entries that match the search.
     pub(crate) status: Status,
     pub(crate) findings: Vec<Condition>,

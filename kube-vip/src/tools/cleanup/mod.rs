@@ -19,11 +19,11 @@ use crate::linux::state_file;
 use crate::sources::links::{self, Links};
 use crate::status::{self, InstanceLock, LockError};
 
-pub use self::running::Running;
+pub(crate) use self::running::Running;
 
 /// The cleanup result for one instance.
 #[derive(Debug, Default, Serialize)]
-pub struct Cleaned {
+pub(crate) struct Cleaned {
     pub instance: String,
     /// A description of each removed resource.
     pub removed: Vec<String>,
@@ -43,7 +43,7 @@ impl Cleaned {
 }
 
 /// Lists the instances that have left eBPF objects or files behind on this host, including those of older versions.
-pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
+pub(crate) fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let mut names = dataplane::left_instances().context("failed to list pinned eBPF objects")?;
     names.extend(status::left_instances(run_dir).context("failed to list sockets and locks")?);
     names.extend(state_file::instances(run_dir));
@@ -55,7 +55,7 @@ pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
 /// # Errors
 /// The agent is running; nothing is removed then. Or the interfaces or files cannot be listed, which ends the cleanup
 /// early. Removal errors are returned in [`Cleaned::failed`].
-pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
+pub(crate) async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     let lock = lock_stopped_instance(run_dir, instance)?;
     let mut cleaned = Cleaned { instance: instance.to_owned(), ..Cleaned::default() };
 

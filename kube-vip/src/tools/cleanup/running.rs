@@ -5,7 +5,7 @@ use std::fs;
 
 /// An agent that runs on this host.
 #[derive(Debug, thiserror::Error)]
-pub struct Running {
+pub(crate) struct Running {
     pub instance: String,
     /// `None` if the process is not visible in this PID namespace.
     pub pid: Option<u32>,

@@ -10,13 +10,13 @@ use std::net::SocketAddr;
 use kube_vip_common::stats::Reason;
 use serde::Serialize;
 
-pub use self::packet::{Packet, Protocol};
-pub use self::simulation::explain;
+pub(crate) use self::packet::{Packet, Protocol};
+pub(crate) use self::simulation::explain;
 use crate::status::BackendPath;
 
 /// A packet's path, stage by stage, as `kube-vip explain` prints it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Explanation {
+pub(crate) struct Explanation {
     /// ID of the host that ran the simulation.
     pub host: String,
     /// The interface at which the packet arrives.
@@ -41,7 +41,7 @@ pub struct Explanation {
 
 /// The owner of a virtual address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Owner {
+pub(crate) struct Owner {
     /// The owner's ID, if known.
     pub host: Option<String>,
     /// This host is the owner.
@@ -55,7 +55,7 @@ pub struct Owner {
 
 /// A balanced port and the result of its Maglev lookup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Frontend {
+pub(crate) struct Frontend {
     pub name: String,
     /// Number of backends that receive new connections.
     pub backends: usize,
@@ -70,7 +70,7 @@ pub struct Frontend {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Backend {
+pub(crate) struct Backend {
     pub address: SocketAddr,
     /// ID of the backend's host, if that runs an agent.
     pub host: Option<String>,
@@ -81,7 +81,7 @@ pub struct Backend {
 /// The flow table entry of an existing connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Record {
+pub(crate) enum Record {
     /// Established with this local backend.
     Delivered(SocketAddr),
     /// Handshake in progress with this local backend.
@@ -95,7 +95,7 @@ pub enum Record {
 /// The forwarding decision for a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Decision {
+pub(crate) enum Decision {
     /// Delivered to a backend on this host.
     Delivered {
         /// The rewritten destination.

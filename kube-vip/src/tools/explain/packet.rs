@@ -11,7 +11,7 @@ use crate::view::Mac;
 /// Protocol of the simulated packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub enum Protocol {
+pub(crate) enum Protocol {
     /// TCP segment (RFC 9293)
     Tcp,
     /// UDP datagram (RFC 768)
@@ -23,7 +23,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
             Self::Udp => "udp",
@@ -35,7 +35,7 @@ impl Protocol {
 
 /// A simulated client packet. Ports are 0 for ICMP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Packet {
+pub(crate) struct Packet {
     pub protocol: Protocol,
     pub client: SocketAddr,
     /// Must have the same IP version as `client`.
@@ -65,7 +65,7 @@ pub(super) const CLIENT_MAC: Mac = Mac([0x02, 0, 0, 0, 0, 0]);
 
 impl Packet {
     /// The packet's addresses, ports and IP protocol number, as the data plane identifies its connection.
-    pub fn flow(&self) -> Flow {
+    pub(crate) fn flow(&self) -> Flow {
         const IPPROTO_ICMP: u8 = 1;
         const IPPROTO_TCP: u8 = 6;
         const IPPROTO_UDP: u8 = 17;
@@ -83,7 +83,7 @@ impl Packet {
     }
 
     /// The packet type, for display.
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         let is_established = self.goes_on;
         match (self.protocol, is_established) {
             (Protocol::Tcp, false) => "a SYN",
@@ -97,7 +97,7 @@ impl Packet {
 
     /// Builds the packet as an Ethernet frame that is addressed to `own_mac`. Checksums are zero, because the eBPF
     /// programs only update them incrementally.
-    pub fn frame(&self, own_mac: Mac) -> Vec<u8> {
+    pub(crate) fn frame(&self, own_mac: Mac) -> Vec<u8> {
         let transport = self.transport_header();
         let payload_length = transport.len() as u16;
         let protocol = self.flow().protocol;

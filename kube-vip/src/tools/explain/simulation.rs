@@ -16,7 +16,7 @@ use crate::status::{BackendStatus, Status, VipStatus};
 /// # Errors
 ///
 /// The packet could not arrive at this host, or the kernel fails to run the program.
-pub fn explain(
+pub(crate) fn explain(
     packet: Packet,
     status: &Status,
     dry_run: &mut DryRun,

@@ -141,6 +141,9 @@ fn lost_keys(
     existing: &Value,
     is_upgrade: bool,
 ) -> Option<Condition> {
+    if document["kind"] != "ConfigMap" {
+        return None;
+    }
     let existing_keys = existing["data"].as_object()?.keys().map(String::as_str);
     let lost: Vec<_> = existing_keys.filter(|key| document["data"][key].is_null()).collect();
     if lost.is_empty() {

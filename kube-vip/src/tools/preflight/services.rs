@@ -62,6 +62,12 @@ pub(super) async fn check(
         report.services.push(report::Service { name: name.to_string(), addresses, action, reason });
     }
 
+    for (name, warning) in validated.warnings.iter().filter(|(name, _)| served_names.contains(name))
+    {
+        report
+            .findings
+            .push(Code::from_name(warning.reason).about(name, format!("{name}: {}", warning.text)));
+    }
     for address in validated.reserved {
         super::pools::check_reserved(policy, address, report);
     }

@@ -159,6 +159,7 @@ The values as JSON, with the profile applied, and with `names`, `namespace` and 
 {{- include "kube-vip.applyInstallation" $values }}
 {{- if and (eq $profile "standard") (include "kube-vip.services" $values) }}
   {{- include "kube-vip.setDefault" (list $values "svc_takeover" "takeOver" "false") }}
+  {{- include "kube-vip.setDefault" (list $values "svc_protect_node" "protectNode" "true") }}
 {{- end }}
 {{- /* Not in the profile, because reused values lack the placeholder. Go's image could not run the uninstall hook. */}}
 {{- if and (eq $profile "go") (ne ($values.image).repository "ghcr.io/kube-vip/kube-vip") }}

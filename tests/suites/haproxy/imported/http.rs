@@ -149,7 +149,7 @@ pub(super) fn each_request_is_logged_as_text(balancer: &Balancer<'_>) -> Result<
 
 /// As under systemd, both outputs go to one socket. Nothing reads it.
 pub(super) fn a_stalled_log_stalls_nothing_else(balancer: &Balancer<'_>) -> Result<()> {
-    const FILE: &str = "{singleNode: true, interface: eth0, prometheusServer: ':2112', loadBalancers: [{port: 80, \
+    const FILE: &str = "{singleNode: true, interface: eth0, prometheusServer: ':2112', prometheusDetails: true, loadBalancers: [{port: 80, \
         listen: all, forwardingMethod: proxy, mode: http, accessLog: text, backends: [{address: 10.77.0.151, port: 8081}]}]}";
 
     let [c1, n2, x1] = ["c1", "n2", "x1"].map(|name| balancer.lab.host(name));

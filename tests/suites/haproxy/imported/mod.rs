@@ -109,7 +109,7 @@ impl<'a> Balancer<'a> {
 fn file(lab: &Lab, sections: Option<&str>) -> Result<String> {
     let keepalived = instance("main", "eth0", "10.77.0.100/24", "").replace("PRIORITY", "100");
     let imported = import(lab.host("n1"), &keepalived, sections)?;
-    Ok(imported + "\nprometheusServer: ':2112'\n")
+    Ok(imported + "\nprometheusServer: ':2112'\nprometheusDetails: true\n")
 }
 
 fn vip(port: u16) -> SocketAddr {

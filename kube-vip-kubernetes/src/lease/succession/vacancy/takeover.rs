@@ -208,8 +208,6 @@ impl Succession {
         match members.rule(step.now.boot, &step.lease_state.links) {
             // The agents share the VIPs' link, so traffic on it is the evidence.
             Rule::Link => {
-                // A witness is another agent, the gateway or the API server. Frames of other hosts suffice only once
-                // the holder has been silent for the failover delay, which `needs_witness` tests.
                 let has_witness = self.last_witness(step).is_some_and(|at| at >= since);
                 let has_traffic = members.last_received_at().is_some_and(|at| at >= since);
                 has_traffic && (has_witness || !self.needs_witness(step))
@@ -222,10 +220,12 @@ impl Succession {
         }
     }
 
-    /// Whether this host may take over only after hearing a witness: another agent, the gateway or the API server. That
-    /// holds until the holder has been silent for the configured failover delay, for which a timer is set.
+    /// Whether this host may take over only after hearing a witness: another agent, the gateway or the API server. On a
+    /// link without a gateway, that holds until the holder has been silent for the failover delay, for which a timer is
+    /// set.
     fn needs_witness(&self, step: &mut Step<'_>) -> bool {
-        self.is_holder_silent_for_less_than(step, step.members.failover_delay)
+        step.members.knows_gateway()
+            || self.is_holder_silent_for_less_than(step, step.members.failover_delay)
     }
 
     /// Returns `Some` if this host may be the one that is cut off: it has heard no agent, gateway or API server since

@@ -19,6 +19,7 @@ use kube_vip_types::services::{Name, Service};
 
 pub use self::allocation::{Demand, allocate};
 pub use self::relay::Relay;
+pub use self::requests::check_annotations;
 use super::{Feature, Inputs};
 use crate::config::{Config, EgressService};
 use crate::plan::Desired;
@@ -63,6 +64,8 @@ pub struct PodNat {
     pub mac: Option<Mac>,
     /// The first one that selects a connection applies.
     pub rules: Vec<Rule>,
+    /// The Services that cannot translate here. What they select, and no rule does, is dropped.
+    pub blocked: Vec<(Name, Arc<EgressService>)>,
 }
 
 /// One Service's source NAT in one IP version.
@@ -148,6 +151,13 @@ impl EgressPlan {
     fn add_pod(&mut self, view: &View, vips: &Vips, pod: &EgressPod) {
         for name in &pod.services {
             let Some(service) = view.config.egress.services.get(name) else { continue };
+            if service.vips.is_empty() {
+                for address in pod.addresses.keys() {
+                    self.pod_nat(view, pod, *address)
+                        .blocked
+                        .push((name.clone(), Arc::clone(service)));
+                }
+            }
 
             for vip in &service.vips {
                 // `internal` asks for source NAT towards destinations inside the cluster too. Only the VIP's owner can
@@ -163,8 +173,8 @@ impl EgressPlan {
         }
     }
 
-    /// Adds a source NAT rule to a Pod, unless the Pod has no address of the VIP's IP family, or replies to the VIP
-    /// could not reach this node. In any case, it records that this node needs source ports of that VIP.
+    /// Adds a source NAT rule to a Pod, unless the Pod has no address of the VIP's IP family. Blocks the Service
+    /// instead if replies could not reach this node. In any case, it records that this node needs source ports of that VIP.
     ///
     /// An error is a problem to report for the Service. The rule may have been added all the same.
     fn add_rule(
@@ -178,24 +188,29 @@ impl EgressPlan {
         // The ports are requested first, so that they are claimed while the Pod still waits for its address.
         self.request_source_ports(vip);
 
-        let same_family = pod.addresses.iter().find(|(ip, _)| ip.is_ipv4() == vip.is_ipv4());
-        let Some((pod_address, neighbour_entry)) = same_family else { return Ok(()) };
+        let same_family = pod.addresses.keys().find(|address| address.is_ipv4() == vip.is_ipv4());
+        let Some(pod_address) = same_family else { return Ok(()) };
 
+        let pod_nat = self.pod_nat(view, pod, *pod_address);
         if let Some(cause) = relay::unreachable_reason(view, vips, &vip) {
-            bail!("Pods do not connect from {vip}, because {cause}");
+            pod_nat.blocked.push((rule.name, rule.service));
+            bail!("Pods cannot connect from {vip}, because {cause}");
         }
 
-        // The Pod's UID and restart count together identify its network namespace, or sandbox.
-        let (uid, _restart_count) = &pod.sandbox;
-        let pod_nat = self.nat.pods.entry(*pod_address).or_insert_with(|| PodNat {
-            uid: uid.clone(),
-            mac: neighbour_entry.and_then(|entry| source_mac(view, entry)),
-            rules: Vec::new(),
-        });
         pod_nat.rules.push(rule);
         self.nat.blocks.entry(vip).or_insert_with(|| claimed_port_blocks(view, &vip));
 
         self.check_source_ports_and_pod_network(vip, pod_address)
+    }
+
+    fn pod_nat(&mut self, view: &View, pod: &EgressPod, address: IpAddr) -> &mut PodNat {
+        let (uid, _restart_count) = &pod.sandbox;
+        self.nat.pods.entry(address).or_insert_with(|| PodNat {
+            uid: uid.clone(),
+            mac: pod.addresses[&address].and_then(|entry| source_mac(view, entry)),
+            rules: Vec::new(),
+            blocked: Vec::new(),
+        })
     }
 
     /// Records that this node needs source ports of an egress VIP, and which blocks of 256 ports it may claim.

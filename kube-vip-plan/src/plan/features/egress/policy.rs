@@ -32,8 +32,10 @@ pub struct Policy {
 pub struct Strict {
     /// All local Pods, by address.
     pub pods: BTreeMap<IpAddr, StrictPod>,
-    /// Any other address in these networks may be a strict Pod that the kubelet has not reported yet.
+    /// Any other address in these networks may be a selected Pod that the kubelet has not reported yet.
     pub held: Vec<IpNet>,
+    /// No Service is strict, so such an address waits only briefly.
+    pub is_brief: bool,
     /// The destinations that are always allowed.
     pub cluster: Vec<IpNet>,
 }
@@ -104,15 +106,17 @@ impl Policy {
 }
 
 impl Strict {
-    /// Plans the rules for Services with `kube-vip.io/egress-strict`. A Pod of such a Service may connect to the
-    /// outside only from the VIP, so its untranslated connections are dropped.
+    /// Plans which Pods must wait for the kubelet's report, and the rules of Services with `kube-vip.io/egress-strict`.
     ///
     /// Returns `None` until the Pods are known. An earlier agent's rules stay until then.
     pub fn of(view: &View, desired: &Desired) -> Option<Self> {
         let features = &view.config.features;
         let mut strict = Self::default();
         if features.strict_egress.is_empty() {
-            return Some(strict);
+            if !view.egress_pods.pods.iter().flatten().any(EgressPod::awaits_address) {
+                return Some(strict);
+            }
+            strict.is_brief = true;
         }
 
         let local_pods = view.egress_pods.pods.as_ref()?;
@@ -126,7 +130,7 @@ impl Strict {
 
         if !features.is_namespaced {
             // An agent that sees all namespaces knows every running Pod, so an unknown address in the Pod networks
-            // belongs to a new Pod. That Pod may belong to a strict Service. So its connections are held back (dropped)
+            // belongs to a new Pod. That Pod may belong to an egress Service. So its connections are held back (dropped)
             // until the Pod is known.
             strict.held = IpNet::aggregate(&super::pod_networks(view));
         }

@@ -1,4 +1,4 @@
-//! Reads the egress annotations of Services. An invalid one turns off that Service's egress, and nothing else.
+//! Reads the egress annotations of Services. An invalid one blocks that Service's egress, and nothing else.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use kube_vip_types::services::{Name, Service, boolean};
 use crate::config::{
     self, Config, DISCARD_PORT, Egress, EgressService, Protocol, ServiceCondition, is_network,
 };
-use crate::plan::features::Inputs;
+use crate::plan::features::{Inputs, annotation};
 
 const MAX_PER_NAMESPACE: usize = 256;
 
@@ -25,8 +25,7 @@ const MAX_ENTRIES: usize = 256;
 ///
 /// Only a limited number of Services get egress, in all and per namespace. The oldest ones take precedence.
 ///
-/// A Service without an address is skipped, unless it has `kube-vip.io/egress-strict`: its Pods' outside connections
-/// must then be dropped.
+/// A Service without an address counts too, because the connections that it selects must be dropped.
 pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
     if requested.is_empty() {
         return;
@@ -37,7 +36,10 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
     for (name, service) in oldest_first(requested) {
         // `service` is the Kubernetes object, and `entry` is its entry in the configuration.
         let Some(entry) = config.services.get(name) else { continue };
-        if entry.vips.is_empty() && !is_strict(service) {
+        // Another load balancer may be translating its Pods.
+        if !inputs.settings.class.serves(service.class.as_deref())
+            || service.annotations.is_on("ignore")
+        {
             continue;
         }
         let mut entry = config::Service::clone(entry);
@@ -48,13 +50,15 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
         let count_in_namespace = namespace_counts.entry(&name.namespace).or_default();
         if *count_in_namespace >= MAX_PER_NAMESPACE || egress_services.len() >= MAX_SERVICES {
             entry.troubles.push(limit_exceeded());
-        } else if let Some(egress) = enable_egress(config, inputs, name, service, &mut entry) {
+        } else {
+            let egress = enable_egress(config, inputs, name, service, &mut entry);
             egress_services.insert(name.clone(), Arc::new(egress));
             *count_in_namespace += 1;
         }
         config.services.insert(name.clone(), Arc::new(entry));
     }
 
+    Arc::make_mut(&mut config.features).is_namespaced = inputs.settings.namespace.is_some();
     config.egress = Arc::new(Egress {
         services: egress_services,
         settings: inputs.settings.egress.clone(),
@@ -65,15 +69,23 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
 /// Reads a Service's egress settings from its annotations, and marks its VIPs in `config` as egress addresses. Problems
 /// are added to `entry`, the Service's entry in the configuration.
 ///
-/// Returns `None` if an error leaves egress off.
+/// After an error, the result has no VIP and selects everything, so that no connection leaves untranslated.
 fn enable_egress(
     config: &mut Config,
     inputs: Inputs<'_>,
     name: &Name,
     service: &Service,
     entry: &mut config::Service,
-) -> Option<EgressService> {
-    let mut egress = parse_or_report(config, service, entry, inputs.api_server)?;
+) -> EgressService {
+    let parsed = parse(service, &entry.vips, inputs.api_server);
+    let mut egress = match parsed.and_then(|egress| limit_to_tunnels(config, egress)) {
+        Ok(egress) => egress,
+        Err(mut error) => {
+            error.text += "; the Pods' outside connections are dropped meanwhile";
+            entry.troubles.push(error);
+            EgressService { selector: service.selector.clone(), ..EgressService::default() }
+        }
+    };
     // The administrator can forbid source NAT towards destinations inside the cluster.
     if inputs.settings.egress.forbids_internal {
         egress.internal = false;
@@ -82,17 +94,23 @@ fn enable_egress(
     for vip in &egress.vips {
         config.vips.update(vip, |record| record.egress = true);
     }
-    if is_strict(service)
+    if service.annotations.is_on("egress-strict")
         && let Some(warning) = make_strict(config, name, inputs.settings)
     {
         entry.troubles.push(warning);
     }
-    Some(egress)
+    egress
 }
 
-/// Whether the outside connections of the Service's Pods must be dropped unless they come from its VIP.
-fn is_strict(service: &Service) -> bool {
-    service.annotations.is_on("egress-strict")
+/// Fails if an egress annotation is invalid.
+pub fn check_annotations(service: &Service) -> Result<(), ServiceCondition> {
+    for key in ["egress", "egress-ipv6", "egress-strict"] {
+        annotation::parse(service, key, "true or false", boolean)?;
+    }
+    if service.annotations.is_on("egress") {
+        parse(service, &[], None)?;
+    }
+    Ok(())
 }
 
 /// Sorts Services by creation time, so that the limits refuse new ones.
@@ -116,34 +134,6 @@ fn limit_exceeded() -> ServiceCondition {
     ServiceCondition::new("TooMany", text)
 }
 
-/// Parses the egress annotations of the Kubernetes object `service`. An error is added to the conditions of `entry`,
-/// which represents the Service in the configuration.
-///
-/// After an error, egress is off (`None`), unless the Service has `kube-vip.io/egress-strict`. It then gets settings
-/// without a VIP, so that its Pods' outside connections are dropped.
-fn parse_or_report(
-    config: &Config,
-    service: &Service,
-    entry: &mut config::Service,
-    api_server: Option<IpAddr>,
-) -> Option<EgressService> {
-    let result =
-        parse(service, &entry.vips, api_server).and_then(|egress| limit_to_tunnels(config, egress));
-
-    match result {
-        Ok(egress) => Some(egress),
-        Err(mut error) if is_strict(service) => {
-            error.text += "; egress-strict drops the Pods' outside connections meanwhile";
-            entry.troubles.push(error);
-            Some(EgressService { selector: service.selector.clone(), ..EgressService::default() })
-        }
-        Err(error) => {
-            entry.troubles.push(error);
-            None
-        }
-    }
-}
-
 /// Records that a Service has `kube-vip.io/egress-strict`, which drops its Pods' outside connections unless they come
 /// from the VIP.
 ///
@@ -154,13 +144,8 @@ fn make_strict(
     name: &Name,
     settings: &settings::Services,
 ) -> Option<ServiceCondition> {
-    let features = Arc::make_mut(&mut config.features);
-    features.strict_egress.insert(name.clone());
-    // The planner needs this setting to decide whether to block unknown Pods.
-    features.is_namespaced = settings.namespace.is_some();
-    if !features.is_namespaced {
-        return None;
-    }
+    Arc::make_mut(&mut config.features).strict_egress.insert(name.clone());
+    settings.namespace.as_ref()?;
 
     let text = "kube-vip.io/egress-strict does not cover a Pod's first connections, because agents see only one \
                 namespace; unset svc_namespace";
@@ -192,7 +177,7 @@ fn limit_to_tunnels(
 
     egress.allowed = intersection(&egress.allowed, &tunnel_networks);
     if egress.allowed.is_empty() {
-        let text = "egress is off: set kube-vip.io/egress-allowed-networks to networks in the tunnel's allowedIPs";
+        let text = "no destination is left: set kube-vip.io/egress-allowed-networks to networks in the tunnel's allowedIPs";
         return Err(ServiceCondition::new("InvalidAnnotation", text.to_owned()));
     }
     Ok(egress)
@@ -285,10 +270,7 @@ fn parse_list<T, C: FromIterator<T>>(
 }
 
 fn invalid_list(key: &str, cause: &str) -> ServiceCondition {
-    ServiceCondition::new(
-        "InvalidAnnotation",
-        format!("egress is off: invalid kube-vip.io/{key}: {cause}"),
-    )
+    ServiceCondition::new("InvalidAnnotation", format!("invalid kube-vip.io/{key}: {cause}"))
 }
 
 /// Parses a port like `udp:53`. The protocol defaults to TCP, and port 0 is invalid.

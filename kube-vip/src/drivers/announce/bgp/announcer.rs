@@ -16,7 +16,7 @@ use crate::drivers::announce::Announcer;
 use crate::plan::{Announcements, Routing};
 
 /// The BGP speaker.
-pub struct BgpAnnouncer {
+pub(crate) struct BgpAnnouncer {
     shared: Arc<Shared>,
     desired_routes: watch::Sender<DesiredRoutes>,
     sessions: Vec<Handle>,
@@ -31,7 +31,7 @@ impl BgpAnnouncer {
     ///
     /// `is_stalled` tells whether the agent has stopped making progress. All routes are withdrawn while it returns
     /// true, because the data plane may then be out of date.
-    pub fn new(is_stalled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(is_stalled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self {
             shared: Arc::new(Shared { is_stalled: Box::new(is_stalled), bfd: Bfd::default() }),
             desired_routes: watch::Sender::default(),

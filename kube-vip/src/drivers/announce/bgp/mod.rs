@@ -8,5 +8,5 @@ mod peering;
 mod socket;
 mod unnumbered;
 
-pub use announcer::BgpAnnouncer;
-pub use peering::SessionReport;
+pub(crate) use announcer::BgpAnnouncer;
+pub(crate) use peering::SessionReport;

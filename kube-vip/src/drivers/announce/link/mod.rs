@@ -6,7 +6,7 @@
 mod announcer;
 mod schedule;
 
-pub use announcer::LinkAnnouncer;
+pub(crate) use announcer::LinkAnnouncer;
 
 #[cfg(test)]
 mod tests;

@@ -92,7 +92,6 @@ fn the_peer_receives_a_burst_and_then_nothing() {
         announcer.announce(&kube_vip_base::CowSet::new(), INTERVAL);
         tokio::time::sleep(INTERVAL * 10).await;
         assert_eq!(receive(&mut socket, 0), []);
-        assert_eq!(announcer.sent(), [(vips[0], 16), (vips[1], 9)].into());
     });
 }
 
@@ -128,18 +127,19 @@ fn the_announcer_survives_a_down_or_missing_link() {
         let mac = Mac([2, 0, 0, 0, 0, 1]);
         let address = "192.0.2.99".parse().unwrap();
         desired.insert(Announcement { interface: 4_711, mac, address });
+        let mut socket = peer.run(listen);
         ip("link set up0 down");
         tokio::time::pause();
         let mut announcer = LinkAnnouncer::new(PacketSocket::open().unwrap(), |_| true);
         announcer.announce(&desired, INTERVAL);
         tokio::time::sleep(Duration::from_millis(1_200)).await;
-        assert!(announcer.sent().is_empty(), "{:?}", announcer.sent());
+        assert_eq!(receive(&mut socket, 0), []);
         ip("link set up0 up");
         await_link("up0");
         tokio::time::sleep(Duration::from_millis(1_700)).await;
-        let sent = announcer.sent();
-        assert!(sent[&"192.0.2.10".parse::<IpAddr>().unwrap()] >= 8, "{sent:?}");
-        assert_eq!(sent.len(), 1);
+        let sent = receive(&mut socket, 8);
+        assert!(sent.len() >= 8, "{sent:?}");
+        assert!(sent.iter().all(|(_, vip)| *vip == IpAddr::from([192, 0, 2, 10])), "{sent:?}");
         drop(peer);
     });
 }

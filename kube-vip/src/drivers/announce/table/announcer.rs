@@ -45,7 +45,7 @@ const FIRST_REALM: u16 = 1;
 const SECOND_REALM: u16 = 2;
 
 /// Announces VIPs by writing host routes to a kernel routing table.
-pub struct TableAnnouncer {
+pub(crate) struct TableAnnouncer {
     /// Dropping the sender makes the task remove its routes and exit.
     routing_sender: Option<watch::Sender<Routing>>,
     error: watch::Receiver<Option<String>>,
@@ -56,7 +56,11 @@ impl TableAnnouncer {
     /// Spawns the task that keeps the VIPs' routes in `table`. Fails if it cannot subscribe to netlink events.
     ///
     /// `run_dir` and `instance` locate the file in which this agent records its routes.
-    pub fn new(table: RoutingTable, run_dir: &Path, instance: &str) -> Result<Self, NetlinkError> {
+    pub(crate) fn new(
+        table: RoutingTable,
+        run_dir: &Path,
+        instance: &str,
+    ) -> Result<Self, NetlinkError> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Route, Link};
         let events = Events::open(&[Ipv4Route, Ipv6Route, Link, Ipv4Ifaddr], EVENT_BUFFER)?;
         let (routing_sender, desired_receiver) = watch::channel(Routing::default());
@@ -122,7 +126,10 @@ impl Announcer for TableAnnouncer {
 }
 
 /// Removes the routes that a killed agent left behind, and returns a description of each.
-pub async fn remove_left(run_dir: &Path, instance: &str) -> Result<Vec<String>, NetlinkError> {
+pub(crate) async fn remove_left(
+    run_dir: &Path,
+    instance: &str,
+) -> Result<Vec<String>, NetlinkError> {
     let removed = remove_recorded_routes(&mut Ledger::open(run_dir, instance)).await?;
     Ok(removed
         .iter()

@@ -4,4 +4,4 @@ mod announcer;
 mod ledger;
 mod routes;
 
-pub use announcer::{TableAnnouncer, remove_left};
+pub(crate) use announcer::{TableAnnouncer, remove_left};

@@ -21,7 +21,7 @@ use super::nftables::driver::NftDataPlane;
 use super::nftables::resets::ResetRules;
 use super::sysctl::reserved_ports::PortReservation;
 
-pub use self::status::Balancer;
+pub(crate) use self::status::Balancer;
 
 /// The data plane of one instance on this host.
 pub struct Driver {

@@ -15,7 +15,7 @@ use crate::instance::tag;
 
 /// The result of a cleanup.
 #[derive(Debug, Default)]
-pub struct CleanupReport {
+pub(crate) struct CleanupReport {
     /// A description of each removed object.
     pub removed: Vec<String>,
     /// An error message for each object that remains.
@@ -25,7 +25,7 @@ pub struct CleanupReport {
 }
 
 /// The names of the instances that have pins in bpffs.
-pub fn left_instances() -> io::Result<BTreeSet<String>> {
+pub(crate) fn left_instances() -> io::Result<BTreeSet<String>> {
     Pins::instances()
 }
 
@@ -33,7 +33,7 @@ pub fn left_instances() -> io::Result<BTreeSet<String>> {
 /// clsact filters on the named `interfaces`.
 ///
 /// The clsact qdiscs that it has added are not removed here. The report lists them for the caller.
-pub fn remove_left<'a>(
+pub(crate) fn remove_left<'a>(
     instance: &str,
     interfaces: impl Iterator<Item = &'a String>,
 ) -> CleanupReport {

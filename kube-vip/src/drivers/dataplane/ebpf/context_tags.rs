@@ -4,10 +4,12 @@
 //! `void *` with the tag `arg:ctx` needs no comparison (kernel/bpf/btf.c, `btf_prepare_func_args`). Older kernels
 //! refuse that form, so it is made at load time.
 
+use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use aya::util::KernelVersion;
 use kube_vip_base::btf::{self, Btf, Record, kind};
+
+use super::sys;
 
 const CONTEXTS: [&str; 2] = ["xdp_md", "__sk_buff"];
 const TAG: &[u8] = b"arg:ctx\0";
@@ -22,14 +24,38 @@ const KIND_SHIFT: u32 = 24;
 const VOID_POINTER_TYPE: [u32; 3] = [0, kind::PTR << KIND_SHIFT, 0];
 
 /// Whether the programs' context parameters must get the BTF tag `arg:ctx`. Without BTF of its own, a kernel recognises
-/// such a parameter only by that tag, which it supports from Linux 6.8. The tags are harmless if the kernel has BTF and
-/// `/sys/kernel/btf` is merely not visible.
+/// such a parameter only by that tag. The tags are harmless if the kernel has BTF and `/sys/kernel/btf` is
+/// merely not visible.
 ///
 /// Always false on 32-bit machines, because the programs are untested there.
 pub(crate) fn are_needed() -> bool {
     cfg!(target_pointer_width = "64")
         && !Path::new("/sys/kernel/btf/vmlinux").exists()
-        && KernelVersion::current().is_ok_and(|version| version >= KernelVersion::new(6, 8, 0))
+        && are_understood()
+}
+
+/// Loads a program that passes its context to a global function with a tagged `void *`.
+fn are_understood() -> bool {
+    const NAME: u32 = 1;
+    const FUNCTION_ID: u32 = 4;
+    /// `BTF_INT_SIGNED`, and 32 bits.
+    const SIGNED_32: u32 = 1 << 24 | 32;
+    const CALL_THIRD_INSTRUCTION: [u8; 8] = [0x85, 0x10, 0, 0, 1, 0, 0, 0];
+    const SET_RESULT_TO_0: [u8; 8] = [0xb7, 0, 0, 0, 0, 0, 0, 0];
+    const EXIT: [u8; 8] = [0x95, 0, 0, 0, 0, 0, 0, 0];
+
+    // Type 1 is an integer, 2 is `void *`, 3 the prototype `1 (2)`, and 4 the function.
+    let types: [&[u32]; 5] = [
+        &[NAME, kind::INT << KIND_SHIFT, 4, SIGNED_32],
+        &VOID_POINTER_TYPE,
+        &[0, kind::FUNC_PROTO << KIND_SHIFT | 1, 1, NAME, 2],
+        &[NAME, kind::FUNC << KIND_SHIFT | GLOBAL as u32, 3],
+        &parameter_tag(3, FUNCTION_ID, 0),
+    ];
+    let Ok(btf) = sys::load_btf(&types.concat(), &[b"\0f\0", TAG].concat()) else { return false };
+
+    let instructions = [CALL_THIRD_INSTRUCTION, EXIT, SET_RESULT_TO_0, EXIT];
+    sys::load_program(&instructions, btf.as_fd(), &[[0, FUNCTION_ID], [2, FUNCTION_ID]]).is_ok()
 }
 
 /// Returns a copy of the ELF object in whose BTF each context parameter of a global function is a `void *` with the tag

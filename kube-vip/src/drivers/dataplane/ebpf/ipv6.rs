@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aya::util::KernelVersion;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
@@ -36,10 +35,6 @@ pub struct Ipv6Upgrade {
     /// Why the last attempt failed.
     pub refused: Option<String>,
 }
-
-/// The former name of [`Ipv6Upgrade`].
-#[deprecated = "use `Ipv6Upgrade`"]
-pub type Whole = Ipv6Upgrade;
 
 impl Ipv6Upgrade {
     /// Starts loading programs with IPv6 if they are missing, unless that is in progress or has failed recently.
@@ -84,25 +79,6 @@ impl Ipv6Upgrade {
         Some(self.retry_at?.saturating_duration_since(Instant::now()))
     }
 
-    /// The former constructor, which remains only for compatibility. It ignores its argument, and returns the
-    /// [`default`](Self::default).
-    #[deprecated = "use `default`"]
-    pub fn to_come(_ignored: bool) -> Self {
-        Self::default()
-    }
-
-    /// As [`is_pending`](Self::is_pending).
-    #[deprecated = "use `is_pending`"]
-    pub fn is_missing(&mut self, driver: &Driver, ipv6: bool, _owns: bool) -> bool {
-        self.is_pending(driver, ipv6)
-    }
-
-    /// As [`retry_in`](Self::retry_in).
-    #[deprecated = "use `retry_in`"]
-    pub fn changes_in(&self, _owns: bool) -> Option<Duration> {
-        self.retry_in()
-    }
-
     /// Waits for a running load, which would otherwise create pins after the cleanup.
     pub async fn settle(&mut self) {
         if let Some(Loading { task, .. }) = self.loading.take() {
@@ -144,8 +120,10 @@ impl Ipv6Upgrade {
 /// Whether the memory limit leaves room to verify the programs with IPv6. The verifiers of kernels up to 6.18 need a
 /// third as much, and the versions in between were not measured, so those always try.
 fn has_memory_for_verifier() -> bool {
-    let needs_much =
-        KernelVersion::current().is_ok_and(|version| version >= KernelVersion::new(7, 3, 0));
+    // The only probe is the load itself, during which the kernel may kill the agent.
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let mut numbers = release.split(['.', '-']).map(|number| number.parse::<u32>().ok());
+    let needs_much = (numbers.next().flatten(), numbers.next().flatten()) >= (Some(7), Some(3));
     if !needs_much {
         return true;
     }

@@ -21,14 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RunningAgent {
+pub(crate) struct RunningAgent {
     /// `None` if the process is not visible from this PID namespace.
     pub pid: Option<u32>,
 }
 
 /// Finds the instance's running agent, if it has one. A running agent regularly updates the pinned map `CLOCK`. Blocks
 /// for 2.5 s if the agent has just exited.
-pub fn living(instance: &str) -> Option<RunningAgent> {
+pub(crate) fn living(instance: &str) -> Option<RunningAgent> {
     if !Pins::is_bpffs_mounted() {
         return None;
     }

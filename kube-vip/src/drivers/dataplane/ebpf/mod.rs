@@ -29,7 +29,7 @@ pub(super) mod preload;
 pub(super) mod records;
 pub(super) mod remedy;
 pub(super) mod signal_mask;
-pub(super) mod snapshot;
+pub(crate) mod snapshot;
 pub(super) mod sync;
 pub(crate) mod sys;
 pub(super) mod table_pins;

@@ -39,7 +39,7 @@ pub struct MapSnapshot {
 }
 
 /// An interface's index and MAC address.
-pub type Uplink = (u32, Mac);
+pub(crate) type Uplink = (u32, Mac);
 
 /// A frontend and its Maglev table.
 #[derive(Clone, PartialEq, Eq)]

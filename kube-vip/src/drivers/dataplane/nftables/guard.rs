@@ -10,9 +10,8 @@ use super::balance;
 use crate::config::TransportAddr;
 use crate::linux::netfilter::expiry::{self, UNLESS_EXPIRED};
 use crate::linux::netfilter::{
-    Batch, ConntrackKey, Expression, Family, Hook, Meta, Register, Table, Verdict, address_set,
-    key, load_destination_address, match_conntrack_bits, match_destination_in, match_meta, octets,
-    port_set,
+    Batch, Expression, Family, Hook, Register, Table, Verdict, address_set, key,
+    load_destination_address, octets, open_ports, port_set,
 };
 use crate::plan::DataPlane;
 
@@ -20,10 +19,6 @@ const VIPS: &str = "vips";
 const PORTS: &str = "ports";
 const ENTRY: &str = "prerouting";
 const GUARD: &str = "guard";
-
-const LOOPBACK_INDEX: [u8; 4] = 1_u32.to_ne_bytes();
-/// `NF_CT_STATE_BIT` of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
-const ESTABLISHED_OR_RELATED: [u8; 4] = 6_u32.to_ne_bytes();
 
 /// The guarded VIPs and their open ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,21 +86,7 @@ impl Guard {
 /// Adds the nftables chains that drop packets to the VIPs in the set `VIPS`, except for open ports, known connections,
 /// ICMP and loopback traffic.
 fn add_chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
-    const ICMP: &[u8] = &[1];
-    const ICMPV6: &[u8] = &[58];
-
-    let is_open_port = match_destination_in(PORTS, v4);
-    let is_known_connection = match_conntrack_bits(ConntrackKey::State, &ESTABLISHED_OR_RELATED);
-    let is_icmp = match_meta(Meta::Transport, if v4 { ICMP } else { ICMPV6 });
-    let is_from_loopback = match_meta(Meta::InputInterface, &LOOPBACK_INDEX);
-    let exceptions: [&[Expression<'_>]; 4] =
-        [&is_open_port, &is_known_connection, &is_icmp, &is_from_loopback];
-
-    // The chain `GUARD` accepts the exceptions, and drops everything else.
-    batch.add_chain(table, GUARD, None);
-    for exception in exceptions {
-        batch.add_rule(table, GUARD, &[exception, &[Expression::Do(Verdict::Accept)]].concat());
-    }
+    open_ports::add_chain(batch, table, GUARD, PORTS);
     let count_and_drop = [Expression::Count, Expression::Do(Verdict::Drop)];
     // `UNLESS_EXPIRED` disables the drop once the agent has stopped refreshing the table.
     batch.add_rule(table, GUARD, &[UNLESS_EXPIRED, count_and_drop].concat());

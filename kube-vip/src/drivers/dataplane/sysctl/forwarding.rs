@@ -1,11 +1,15 @@
 //! Enables IP forwarding, which the kernel needs to pass connections to remote backends.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use nix::net::if_::if_nametoindex;
 use tracing::info;
 
+use super::forward_filter::Entry;
 use super::parameters::{IPV4, Sysctls, read, sysctl_name};
+use crate::linux::netfilter::Family;
 use crate::view::IpForwarding;
 
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
@@ -18,14 +22,13 @@ impl Sysctls {
         [needs_v4, needs_v6]: [bool; 2],
         interfaces: &[&String],
     ) -> IpForwarding {
-        let mut errors = IpForwarding { v4: None, v6: None };
-        if needs_v4 {
-            errors.v4 = self.switch_on(sysctl_paths(IPV4, interfaces, "forwarding")).err();
-        }
-        if needs_v6 {
-            let force_forwarding = sysctl_paths(IPV6, interfaces, "force_forwarding");
-            errors.v6 = self.enable_ipv6_forwarding(force_forwarding).err();
-        }
+        // Sysctls that are no longer needed stay on, and so must their filter.
+        let ipv4 = sysctl_paths(IPV4, if needs_v4 { interfaces } else { &[] }, "forwarding");
+        let ipv6 = if needs_v6 { ipv6_switches(interfaces) } else { Ok(Vec::new()) };
+        let errors = IpForwarding {
+            v4: self.switch_on(Family::Ipv4, ipv4).err(),
+            v6: ipv6.and_then(|switches| self.switch_on(Family::Ipv6, switches)).err(),
+        };
 
         // The agent's test connections for tracing the firewall arrive on `lo`, and must be forwarded like those of
         // clients. A failure is ignored, because only that diagnosis depends on it.
@@ -37,36 +40,61 @@ impl Sysctls {
         errors
     }
 
-    /// Enables IPv6 forwarding. Prefers the per-interface sysctls `force_forwarding` (Linux 6.17), which do not turn
-    /// the host into a router. If they do not exist, sets the global sysctl, unless that would remove a default route
-    /// that was learned from router advertisements.
-    fn enable_ipv6_forwarding(&mut self, force_forwarding: Vec<PathBuf>) -> Result<(), String> {
-        let global = Path::new(IPV6).join("all/forwarding");
-        if is_on(&global) {
-            return Ok(());
-        }
-        if force_forwarding.iter().all(|path| path.exists()) {
-            return self.switch_on(force_forwarding);
-        }
+    /// Sets each of these forwarding sysctls to 1, unless it is on already, behind a filter for what we translate.
+    fn switch_on(&mut self, family: Family, mut switches: Vec<PathBuf>) -> Result<(), String> {
+        switches.retain(|path| !is_on(path));
 
-        let routes = fs::read_to_string("/proc/net/ipv6_route").unwrap_or_default();
-        match ra_route_at_risk(&routes, read_accept_ra) {
-            Some(interface) => Err(format!(
-                "net.ipv6.conf.all.forwarding is 0, and enabling it would remove the default \
-                 route learned from router advertisements: set \
-                 net.ipv6.conf.{interface}.accept_ra to 2 first"
-            )),
-            None => self.switch_on(vec![global]),
+        let root = Path::new(if family == Family::Ipv4 { IPV4 } else { IPV6 });
+        let global = root.join("all/forwarding");
+        let mut entries = BTreeSet::new();
+        // An administrator who has since enabled forwarding for the whole host wants a router.
+        if !is_on(&global) || self.changed.contains_key(&global) {
+            entries
+                .extend(self.changed.keys().chain(&switches).filter_map(|path| entry(root, path)));
         }
-    }
+        self.forward_filter.apply(family, entries).map_err(|error| {
+            format!("failed to limit forwarding to balanced connections: {error}")
+        })?;
 
-    /// Sets each of these forwarding sysctls to 1, unless it is on already.
-    fn switch_on(&mut self, switches: Vec<PathBuf>) -> Result<(), String> {
-        for path in switches.into_iter().filter(|path| !is_on(path)) {
+        for path in switches {
             self.set(&path, "1")?;
             info!(sysctl = %sysctl_name(&path), value = 1, "enabled IP forwarding to reach backends on other hosts");
         }
         Ok(())
+    }
+}
+
+/// Where a sysctl below `root` makes the kernel forward packets from; `None` if it does something else.
+fn entry(root: &Path, sysctl: &Path) -> Option<Entry> {
+    match sysctl.strip_prefix(root).ok()?.to_str()?.split_once('/')? {
+        ("all", "forwarding") => Some(Entry::Anywhere),
+        ("lo", _) => None,
+        (interface, "forwarding" | "force_forwarding") => {
+            if_nametoindex(interface).ok().map(Entry::Interface)
+        }
+        _ => None,
+    }
+}
+
+/// The sysctls that enable IPv6 forwarding. Prefers `force_forwarding` (Linux 6.17), which is per interface. Fails if
+/// the global one would remove a default route that was learned from router advertisements.
+fn ipv6_switches(interfaces: &[&String]) -> Result<Vec<PathBuf>, String> {
+    let global = Path::new(IPV6).join("all/forwarding");
+    if is_on(&global) {
+        return Ok(Vec::new());
+    }
+    let force_forwarding = sysctl_paths(IPV6, interfaces, "force_forwarding");
+    if force_forwarding.iter().all(|path| path.exists()) {
+        return Ok(force_forwarding);
+    }
+
+    let routes = fs::read_to_string("/proc/net/ipv6_route").unwrap_or_default();
+    match ra_route_at_risk(&routes, read_accept_ra) {
+        Some(interface) => Err(format!(
+            "net.ipv6.conf.all.forwarding is 0, and enabling it would remove the default route \
+             learned from router advertisements: set net.ipv6.conf.{interface}.accept_ra to 2 first"
+        )),
+        None => Ok(vec![global]),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Sets network sysctls, and restores their original values at shutdown.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Component, Path, PathBuf};
@@ -8,6 +8,8 @@ use std::path::{Component, Path, PathBuf};
 use nix::net::if_::if_nametoindex;
 use tracing::warn;
 
+use super::forward_filter::ForwardFilter;
+use crate::linux::netfilter::Family;
 use crate::linux::netlink::set_ipv4_parameter;
 use crate::linux::run_dir;
 
@@ -16,6 +18,7 @@ pub(crate) struct Sysctls {
     /// The file that lists each changed sysctl with its original value, for a restarted agent.
     state_file: PathBuf,
     pub(crate) changed: BTreeMap<PathBuf, String>,
+    pub(super) forward_filter: ForwardFilter,
 }
 
 pub(crate) const IPV4: &str = "/proc/sys/net/ipv4/conf";
@@ -39,13 +42,15 @@ impl Sysctls {
                 changed.insert(PathBuf::from(path), original.to_owned());
             }
         }
-        Self { state_file, changed }
+        Self { state_file, changed, forward_filter: ForwardFilter::new(instance) }
     }
 
     /// Restores the original value of each changed sysctl, and removes the state file. Returns a message for each
     /// sysctl that was restored.
     pub(crate) fn close(&mut self) -> Vec<String> {
         let mut messages = Vec::new();
+        let may_have_filter =
+            self.changed.keys().any(|path| sysctl_name(path).ends_with("forwarding"));
         for (path, old) in std::mem::take(&mut self.changed) {
             // Skip sysctls that are unchanged or whose interface is gone.
             let Some(current) = read(&path).filter(|current| *current != old) else { continue };
@@ -53,6 +58,14 @@ impl Sysctls {
                 Ok(()) => messages.push(format!("restored {} to {old}", sysctl_name(&path))),
                 Err(error) => {
                     warn!(sysctl = %sysctl_name(&path), value = %current, %error, "failed to restore a sysctl");
+                }
+            }
+        }
+
+        if may_have_filter {
+            for family in [Family::Ipv4, Family::Ipv6] {
+                if let Err(error) = self.forward_filter.apply(family, BTreeSet::new()) {
+                    warn!(%error, "failed to remove the filter for forwarded packets");
                 }
             }
         }

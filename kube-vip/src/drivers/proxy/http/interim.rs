@@ -261,7 +261,7 @@ mod tests {
         };
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
         let mut proxies = Proxies::default();
-        assert_eq!(proxies.apply(&[(free, proxy)].into()), [""; 0]);
+        assert_eq!(proxies.start_listeners(&[(free, proxy)].into()), [""; 0]);
         (proxies, free, backend)
     }
 

@@ -36,7 +36,7 @@ use crate::election::local_server::LocalServer;
 use crate::settings::LinkDownPolicy;
 use crate::sources::kubernetes::balancers::TakenLeases;
 use crate::sources::links::Links;
-use crate::view::{Check, Probes};
+use crate::view::Check;
 
 /// This host's candidates for all Leases that have VIPs.
 pub struct Candidates {
@@ -160,22 +160,6 @@ impl Candidates {
         candidates.configure(config, config);
         candidates.set_links(config, &all_links);
         Ok(candidates)
-    }
-
-    /// Like [`Self::new`], but without a list of this host's interfaces. It therefore cannot use ARP or neighbour
-    /// discovery to find other owners of an address, such as Go kube-vip.
-    #[deprecated = "elections no longer use peer probes; use `Candidates::new`"]
-    pub fn start(
-        config: &Config,
-        candidacy: Candidacy,
-        fence: Fence,
-        link_down_policy: LinkDownPolicy,
-        _probes: watch::Receiver<Probes>,
-        heartbeat: watch::Receiver<Instant>,
-    ) -> anyhow::Result<Self> {
-        // The list of interfaces stays empty.
-        let (_sender, links) = watch::channel(Links::new());
-        Self::new(config, candidacy, fence, link_down_policy, links, heartbeat)
     }
 
     /// The key of `lease` in the map of candidates: its name, or `None` for the main Lease.

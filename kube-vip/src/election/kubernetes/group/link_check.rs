@@ -51,7 +51,7 @@ pub(super) struct Outcome {
 
 /// Another host whose frame has arrived.
 pub(super) enum FrameSender {
-    Gateway,
+    Gateway(Mac),
     Other,
 }
 
@@ -316,7 +316,7 @@ impl LinkChecker {
         self.record_answer(address, mac, Some(interface));
 
         let is_gateway = self.gateways.contains(&address);
-        Some(if is_gateway { FrameSender::Gateway } else { FrameSender::Other })
+        Some(if is_gateway { FrameSender::Gateway(mac) } else { FrameSender::Other })
     }
 
     /// Records, in each check that probes `address`, that the host `mac` has answered for it. `interface` is where the
@@ -352,7 +352,7 @@ fn find_link(links: &[Link], index: u32) -> Option<&Link> {
 }
 
 /// This host's own address in a neighbour's subnet.
-fn source_address(
+pub(super) fn source_address(
     link: &Link,
     neighbour: IpAddr,
     is_vip: impl Fn(&IpAddr) -> bool,

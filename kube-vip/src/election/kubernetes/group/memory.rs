@@ -28,6 +28,8 @@ pub(super) struct SavedState {
     /// When the current API outage began, since boot.
     #[serde(default)]
     outage: Option<Duration>,
+    #[serde(default)]
+    knows_gateway: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +62,7 @@ impl SavedState {
         directory.apply_to(group);
 
         group.restore_outage(self.outage);
+        group.set_knows_gateway(self.knows_gateway);
         for (node, agent) in self.agents {
             group.restore_links(&node, agent.links);
         }
@@ -95,6 +98,7 @@ impl SavedState {
             agents,
             leases,
             outage: outage_start,
+            knows_gateway: group.knows_gateway(),
         }
     }
 }

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use self::directory::{ContactInfo, Contacts, Directory};
 use self::link_watch::LinkWatch;
 use self::memory::SavedState;
-use self::runner::Runner;
+use self::runner::{Gateway, Runner};
 #[cfg(feature = "testing")]
 pub use self::wire::claim;
 use self::wire::{ETHERTYPE, Signer};
@@ -233,6 +233,7 @@ impl GroupTasks {
             nodes,
             signer,
             link_watch: LinkWatch::default(),
+            gateway: Gateway::default(),
             probed_nodes: BTreeMap::new(),
             claim_socket,
             intercepted_answers,

@@ -19,14 +19,14 @@ use tokio::time::{Instant, sleep_until};
 use self::macs::Macs;
 use crate::config::Egress;
 use crate::features::interface::send_if_changed;
-use crate::view::EgressPods;
+use crate::view::{EgressPod, EgressPods};
 
 /// The shortest and longest time between two lists, where Pods cannot be watched. A Pod that was never ready can end
 /// without a change of its slice.
 const MIN_LIST_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_LIST_INTERVAL: Duration = Duration::from_secs(10);
 
-/// New Pods wait for a list while a Service is strict.
+/// New Pods wait for a list while unknown ones are held.
 const STRICT_LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 const RETRY: Duration = Duration::from_secs(3);
@@ -35,21 +35,10 @@ type Watch<T> = Option<watch::Receiver<Option<T>>>;
 
 /// Spawns a task that publishes the local Pods of the Services with egress. It uses the API server only while there is
 /// such a Service.
-pub fn follow(
-    api: NodePods,
-    egress_updates: watch::Receiver<Arc<Egress>>,
-) -> watch::Receiver<Arc<EgressPods>> {
-    // This channel stays false: `kube-vip.io/egress-strict` is never in effect.
-    let (_, is_strict) = watch::channel(false);
-    follow_with_strict_mode(api, egress_updates, is_strict)
-}
-
-/// Spawns a task that publishes the local Pods of the Services with egress. It uses the API server only while there is
-/// such a Service.
 ///
 /// `is_strict` is true while a Service has `kube-vip.io/egress-strict`. The connections of unknown Pods are then
 /// dropped, so the task publishes all other local Pods too.
-pub(super) fn follow_with_strict_mode(
+pub(super) fn follow(
     mut api: NodePods,
     mut egress_updates: watch::Receiver<Arc<Egress>>,
     mut is_strict: watch::Receiver<bool>,
@@ -129,11 +118,12 @@ impl Follower {
             }
             self.watch_slices(api, &egress);
 
-            // While a Service has `kube-vip.io/egress-strict`, the connections of unknown Pods are dropped. So every
-            // Pod must be reported soon.
+            // While the connections of unknown Pods are dropped, every Pod must be reported soon.
             let has_strict_service = *is_strict.borrow_and_update();
+            let holds_unknown_pods = has_strict_service
+                || sender.borrow().pods.iter().flatten().any(EgressPod::awaits_address);
             let interval =
-                if has_strict_service { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
+                if holds_unknown_pods { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
             self.list_if_due(api, &mut schedule, interval).await;
             send_if_changed(sender, self.select(&egress, has_strict_service, &mut macs));
 

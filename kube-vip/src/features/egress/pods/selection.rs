@@ -10,7 +10,8 @@ use crate::config::{Egress, EgressService};
 use crate::view::EgressPod;
 
 /// Lists the Pods that belong to a Service with egress. Each Pod comes with its Services, of which the oldest is first.
-/// With `includes_unselected`, the other Pods are listed too. The MAC addresses are filled in later.
+/// With `includes_unselected`, or while one of them has no address, the other Pods are listed too, so that they do not
+/// wait as unknown. The MAC addresses are filled in later.
 pub(super) fn select(
     egress: &Egress,
     pods: &Pods,
@@ -28,9 +29,6 @@ pub(super) fn select(
                 services.push(name.clone());
             }
         }
-        if services.is_empty() && !includes_unselected {
-            continue;
-        }
 
         // A Pod's status can be stale, and show an address that another Pod has by now.
         let own_addresses = pod.addresses.iter().filter(|address| owns_address(pod, address, pods));
@@ -40,6 +38,10 @@ pub(super) fn select(
             services,
             addresses: own_addresses.map(|address| (*address, None)).collect(),
         });
+    }
+
+    if !includes_unselected && !selected.iter().any(EgressPod::awaits_address) {
+        selected.retain(|pod| !pod.services.is_empty());
     }
     selected
 }

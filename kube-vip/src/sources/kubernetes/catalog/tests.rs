@@ -15,6 +15,7 @@ use crate::settings::{Manager, resolve};
 use crate::sources::duplicates::{ProbeResult, ProbeResults, ProbeTargets};
 use crate::sources::kubernetes::control_plane;
 use crate::sources::links::Links;
+use crate::sources::routes::next_hops::NextHops;
 use crate::testing::link;
 use crate::view::Mac;
 
@@ -73,6 +74,7 @@ impl Cluster {
             nodes: &self.nodes,
             node_link_addresses: &UNTOLD,
             links: &self.links,
+            next_hops: NextHops::default(),
             interface: "eth0",
             control_plane: &CONTROL_PLANE,
             api_server_url: None,

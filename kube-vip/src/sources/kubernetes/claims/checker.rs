@@ -10,12 +10,14 @@ use kube_vip_kubernetes::services::{Name, Service, Services, Slices};
 use super::admission::{AddressSources, Admission};
 use super::in_use::ConflictCheck;
 use super::leases::{self, LeaseOwners};
+use super::pool_rules::PoolRules;
 use super::port_conflicts::ServiceRequest;
 use super::{
-    AdmissionInputs, ClusterState, interfaces, is_ours, refused_edits, server_address,
+    AdmissionInputs, ClusterState, Leased, interfaces, is_ours, refused_edits, server_address,
     unserved_service,
 };
 use crate::config::{self, ServiceCondition};
+use crate::plan::features;
 use crate::sources::duplicates::ProbeResults;
 use crate::sources::kubernetes::link_addresses::LinkAddresses;
 use crate::sources::kubernetes::ports::{awaits_endpoints, has_endpoints};
@@ -28,6 +30,9 @@ pub(super) struct Checker<'a> {
     inputs: &'a AdmissionInputs<'a>,
     admission: Admission<'a>,
     lease_owners: &'a LeaseOwners,
+    leased: &'a Leased,
+    /// `None` if no pools are in use.
+    pool_rules: Option<PoolRules<'a>>,
     /// The interfaces that Services may use; `None` allows any.
     pub(super) interfaces: Option<Arc<[String]>>,
     pub(super) named_leases: BTreeSet<LeaseName>,
@@ -39,8 +44,15 @@ pub(super) struct Checked<'a> {
     /// The Services that have passed, oldest first.
     pub(super) requests: Vec<ServiceRequest<'a>>,
     pub(super) refused: Vec<config::Service>,
-    /// The Services that have passed only without an edit, and why that was refused.
-    pub(super) reverted_edits: Vec<(&'a Name, ServiceCondition)>,
+    /// Why a Service has passed only without an edit, or only because it has its address already.
+    pub(super) warnings: Vec<(&'a Name, ServiceCondition)>,
+}
+
+struct Admitted {
+    /// Both lack the addresses whose duplicate address detection is still pending.
+    service: Arc<Service>,
+    vips: Vec<IpAddr>,
+    warnings: Vec<ServiceCondition>,
 }
 
 #[derive(PartialEq)]
@@ -57,6 +69,7 @@ impl<'a> Checker<'a> {
         inputs: &'a AdmissionInputs<'a>,
         cluster: &'a ClusterState,
         probe_results: &'a ProbeResults,
+        leased: &'a Leased,
     ) -> Self {
         let AdmissionInputs { rules, nodes, links, interface, control_plane, .. } = *inputs;
 
@@ -69,6 +82,7 @@ impl<'a> Checker<'a> {
             nodes,
             node_link_addresses,
             links,
+            next_hops: &inputs.next_hops,
             control_plane,
             other_control_planes: &cluster.control_planes,
             api_server: inputs.api_server_url.as_deref().and_then(server_address),
@@ -81,9 +95,11 @@ impl<'a> Checker<'a> {
             inputs,
             admission: Admission::new(&sources, rules.networks.as_deref(), &cluster.namespaces),
             lease_owners: &cluster.lease_owners,
+            leased,
+            pool_rules: None,
             interfaces: interfaces::allowed(rules, interface),
             named_leases: BTreeSet::new(),
-            duplicate_check: ConflictCheck::new(rules, services, probe_results, (links, interface)),
+            duplicate_check: ConflictCheck::new(services, probe_results, links),
         }
     }
 
@@ -92,31 +108,53 @@ impl<'a> Checker<'a> {
     ///
     /// If an edit to a Service that is already served is refused, the Service is checked again as it was before the
     /// edit, so that it can keep running.
-    pub(super) fn check_all<'s>(&mut self, services: &'s Services, slices: &Slices) -> Checked<'s> {
-        let AdmissionInputs { rules, dns_names, .. } = *self.inputs;
+    pub(super) fn check_all(&mut self, services: &'a Services, slices: &Slices) -> Checked<'a> {
+        let AdmissionInputs { rules, dns_names, pools, wireguard, .. } = *self.inputs;
+
+        let mut by_age: Vec<_> =
+            services.iter().filter(|(_, service)| is_ours(service, rules)).collect();
+        by_age.sort_by_key(|(name, service)| (&service.created, *name));
+
+        // In WireGuard mode, the tunnels decide which addresses there are.
+        if let Some(pools) = pools.filter(|pools| pools.policy.is_in_use() && wireguard.is_none()) {
+            let holders: Vec<_> =
+                by_age.iter().map(|(name, service)| (*name, &***service)).collect();
+            self.pool_rules = Some(PoolRules::new(pools.policy, &holders));
+        }
 
         let mut checked = Checked::default();
-        for (name, service) in services.iter().filter(|(_, service)| is_ours(service, rules)) {
+        for (name, service) in by_age {
             let mut result = self.check(name, service);
             if let Err(refusal) = &result
                 && let Some(reverted) = refused_edits::revert(service, refusal, dns_names)
                 && let Ok(admitted) = self.check(name, &reverted)
             {
-                checked.reverted_edits.push((name, refusal.clone()));
+                checked.warnings.push((name, refusal.clone()));
                 result = Ok(admitted);
             }
 
             match result {
-                Ok((service, vips)) => {
-                    checked.requests.push(self.service_request(name, service, vips, slices));
+                Ok(admitted) => {
+                    if let Some(rules) = &mut self.pool_rules
+                        && !features::is_placeholder(name)
+                    {
+                        rules.add_holder(name, service, admitted.vips.iter().copied());
+                    }
+                    checked
+                        .warnings
+                        .extend(admitted.warnings.into_iter().map(|warning| (name, warning)));
+                    checked.requests.push(self.service_request(
+                        name,
+                        admitted.service,
+                        admitted.vips,
+                        slices,
+                    ));
                 }
                 // Invalid addresses are reported later, by `services::add`.
                 Err(_) if addresses::resolve(service, dns_names).is_err() => {}
                 Err(condition) => checked.refused.push(unserved_service(name, service, condition)),
             }
         }
-
-        checked.requests.sort_by(ServiceRequest::cmp_by_age);
         checked
     }
 
@@ -137,20 +175,28 @@ impl<'a> Checker<'a> {
         ServiceRequest { name, service, vips, has_pods, awaits_endpoints: gets_no_connections }
     }
 
-    /// Checks that a Service may use the addresses, interface and Lease that it requests. Returns the Service and its
-    /// addresses, both without the addresses whose duplicate address detection is still pending.
-    fn check(
-        &mut self,
-        name: &Name,
-        service: &Arc<Service>,
-    ) -> Result<(Arc<Service>, Vec<IpAddr>), ServiceCondition> {
+    /// Checks that a Service may use the addresses, interface and Lease that it requests.
+    fn check(&mut self, name: &Name, service: &Arc<Service>) -> Result<Admitted, ServiceCondition> {
         let (mut vips, _) = addresses::resolve(service, self.inputs.dns_names)?;
         let kind = self.check_addresses(&name.namespace, service, &vips)?;
+        let mut warnings = Vec::new();
         // A node's own address is not announced, so the remaining checks do not apply to it.
         if kind == AddressKind::Node {
-            return Ok((Arc::clone(service), vips));
+            return Ok(Admitted { service: Arc::clone(service), vips, warnings });
         }
 
+        // The DHCP server has chosen a leased address, and its client has checked that it is free.
+        let mut chosen = vips.clone();
+        chosen.retain(|vip| !self.leased.contains(&(*vip, name.clone())));
+
+        if let Some(rules) = &self.pool_rules
+            && !features::is_placeholder(name)
+        {
+            let has_allowed_networks = self.admission.has_allowed_networks(&name.namespace);
+            for vip in &chosen {
+                warnings.extend(rules.check(name, service, *vip, has_allowed_networks)?);
+            }
+        }
         if let Some(tunnels) = self.inputs.wireguard {
             wireguard::check_has_tunnels(tunnels, vips.iter())?;
         }
@@ -162,8 +208,8 @@ impl<'a> Checker<'a> {
             &mut self.named_leases,
         )?;
 
-        let service = self.duplicate_check.check(service, &mut vips)?;
-        Ok((service, vips))
+        let service = self.duplicate_check.check(service, &chosen, &mut vips)?;
+        Ok(Admitted { service, vips, warnings })
     }
 
     /// Checks that a Service in `namespace` may use all `addresses`. Each must lie in the namespace's allowed networks.

@@ -9,8 +9,7 @@ use std::sync::Arc;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
 
-use crate::config::{ServiceCondition, VipInterface};
-use crate::settings::Services as ServiceSettings;
+use crate::config::ServiceCondition;
 use crate::sources::duplicates::{ProbeResult, ProbeResults, ProbeTargets, Segment};
 use crate::sources::kubernetes::addresses;
 use crate::sources::kubernetes::link_addresses::LinkAddresses;
@@ -18,53 +17,32 @@ use crate::sources::links::Links;
 
 /// Checks addresses against the probe results, and collects the addresses to probe.
 pub(super) struct ConflictCheck<'a> {
-    rules: &'a ServiceSettings,
     services: &'a Objects,
     results: &'a ProbeResults,
     links: &'a Links,
-    /// The first uplink.
-    interface: &'a str,
     /// Addresses in any Service's status. Agents may answer for these, so only their owner probes them, before its
     /// first claim.
     addresses_in_statuses: OnceCell<HashSet<IpAddr>>,
     targets: BTreeMap<IpAddr, Segment>,
-    /// Addresses that need no probe.
-    pub(super) exempt: BTreeSet<IpAddr>,
 }
 
 impl<'a> ConflictCheck<'a> {
-    /// Prepares to check Services' addresses against the `results` of duplicate address detection. `rules` are the
-    /// agent's settings for Services. `interface` names the link on which addresses are probed by default.
-    pub(super) fn new(
-        rules: &'a ServiceSettings,
-        services: &'a Objects,
-        results: &'a ProbeResults,
-        (links, interface): (&'a Links, &'a str),
-    ) -> Self {
-        Self {
-            rules,
-            services,
-            results,
-            links,
-            interface,
-            // This is filled on first use.
-            addresses_in_statuses: OnceCell::new(),
-            targets: BTreeMap::new(),
-            // The addresses that need no probe.
-            exempt: BTreeSet::new(),
-        }
+    pub(super) fn new(services: &'a Objects, results: &'a ProbeResults, links: &'a Links) -> Self {
+        let targets = BTreeMap::new();
+        Self { services, results, links, addresses_in_statuses: OnceCell::new(), targets }
     }
 
-    /// Applies duplicate address detection to a Service's `vips`. Those that are still being probed are removed from
-    /// `vips` and from the returned Service, so that the others can be served already.
+    /// Applies duplicate address detection to the `unchecked` among a Service's `vips`. Those that are still being
+    /// probed are removed from `vips` and from the returned Service, so that the others can be served already.
     ///
     /// Fails if another host uses one of the addresses, or if all are still being probed.
     pub(super) fn check(
         &mut self,
         service: &Arc<Service>,
+        unchecked: &[IpAddr],
         vips: &mut Vec<IpAddr>,
     ) -> Result<Arc<Service>, ServiceCondition> {
-        let pending = self.request_probes(service, vips)?;
+        let pending = self.request_probes(service, unchecked)?;
         let Some(first) = pending.first() else { return Ok(Arc::clone(service)) };
 
         if pending.len() == vips.len() {
@@ -91,9 +69,13 @@ impl<'a> ConflictCheck<'a> {
 
         let mut pending = Vec::new();
         for vip in vips.iter().filter(|vip| !own_status.contains(vip)) {
-            let Some(segment) = self.probe_segment(service, *vip) else { continue };
-            // Addresses from DHCP are exempt, and an agent may already answer for one in another Service's status.
-            if self.exempt.contains(vip) || self.addresses_in_statuses().contains(vip) {
+            // The interface that the Service names is irrelevant: the kernel would stop using the most specific subnet.
+            let segments = self.links.values().filter_map(|link| Segment::of(*vip, link));
+            let Some(segment) = segments.max_by_key(|segment| segment.network.prefix_len()) else {
+                continue;
+            };
+            // An agent may already answer for an address in another Service's status.
+            if self.addresses_in_statuses().contains(vip) {
                 continue;
             }
 
@@ -146,32 +128,11 @@ impl<'a> ConflictCheck<'a> {
             published.filter_map(Ingress::address).collect()
         })
     }
-
-    /// Returns the Ethernet segment on which to probe whether another host uses `vip`: that of an interface which the
-    /// Service may use, and whose subnet contains the address. Returns `None` if there is none.
-    fn probe_segment(&self, service: &Service, vip: IpAddr) -> Option<Segment> {
-        let annotated = service.annotations.get("serviceInterface").and_then(VipInterface::read);
-        let requested = annotated.as_ref().or(self.rules.interface.as_ref());
-
-        for (name, link) in self.links {
-            let is_candidate = match requested {
-                None => name == self.interface,
-                Some(VipInterface::Named(requested)) => name == requested,
-                // The interface is chosen automatically.
-                Some(_) => true,
-            };
-            if is_candidate && let Some(segment) = Segment::of(vip, link) {
-                return Some(segment);
-            }
-        }
-        None
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::resolve;
     use crate::testing::link;
     use crate::view::Mac;
 
@@ -192,15 +153,12 @@ mod tests {
 
     /// Returns the admitted addresses or the error reason, and the indices of the probed interfaces.
     fn check(service: &Arc<Service>, vips: &[&str], results: &ProbeResults) -> (String, Vec<u32>) {
-        let usual = [("vip_arp", "true"), ("svc_enable", "true"), ("vip_nodename", "n1")];
-        let words = usual.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect();
-        let rules = resolve(&Vec::new(), &words, None).manager().unwrap().services.unwrap();
         let other = kube_vip_kubernetes::services::Name { namespace: "a".into(), name: "b".into() };
         let services = [(other, self::service(&[], &["10.0.0.50"]))].into();
         let links = links();
-        let mut taken = ConflictCheck::new(&rules, &services, results, (&links, "eth0"));
+        let mut taken = ConflictCheck::new(&services, results, &links);
         let mut vips: Vec<IpAddr> = vips.iter().map(|it| it.parse().unwrap()).collect();
-        let found = match taken.check(service, &mut vips) {
+        let found = match taken.check(service, &vips.clone(), &mut vips) {
             Ok(left) if Arc::ptr_eq(&left, service) => "all".to_owned(),
             Ok(left) => left.annotations.get("loadbalancerIPs").unwrap().to_owned(),
             Err(condition) => condition.reason.to_owned(),
@@ -218,8 +176,8 @@ mod tests {
             (&["10.0.0.8", "10.0.0.9"], "10.0.0.8", &[2]),
             // Shared with another Service.
             (&["10.0.0.50"], "all", &[]),
+            (&["10.1.0.9"], "AddressPending", &[3]),
             // Off-link addresses are not probed.
-            (&["10.1.0.9"], "all", &[]),
             (&["10.9.0.9"], "all", &[]),
         ] {
             assert_eq!(
@@ -228,7 +186,7 @@ mod tests {
                 "{vips:?}"
             );
         }
-        for interface in ["eth1", "auto"] {
+        for interface in ["eth0", "eth1", "auto", "cni0"] {
             let far = service(&[("serviceInterface", interface)], &[]);
             assert_eq!(check(&far, &["10.1.0.9"], &none), ("AddressPending".to_owned(), vec![3]));
         }

@@ -10,6 +10,7 @@ mod draining;
 mod in_use;
 pub(super) mod interfaces;
 mod leases;
+mod pool_rules;
 mod port_conflicts;
 mod refused_edits;
 
@@ -31,6 +32,7 @@ use self::checker::{Checked, Checker};
 pub(super) use self::cluster_state::ClusterState;
 use self::draining::{Draining, Endpoints};
 use self::in_use::ConflictCheck;
+pub(super) use self::pool_rules::{OUTSIDE_POOL, WITHOUT_CONSENT};
 use self::port_conflicts::{Reservation, ServiceRequest};
 use super::addresses;
 use super::channels::{self, send_if_changed};
@@ -42,6 +44,7 @@ use crate::settings::{Manager, Services};
 use crate::sources::dns::Names;
 use crate::sources::duplicates::{self, ProbeResults, ProbeTargets};
 use crate::sources::links::Links;
+use crate::sources::routes::next_hops::NextHops;
 
 /// How long startup waits for lookups and probes, which may never complete.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,10 +69,12 @@ pub(super) struct Subscription {
     probe_results: watch::Receiver<ProbeResults>,
 }
 
+/// The addresses from DHCP, each with a Service for which it is leased.
+type Leased = BTreeSet<(IpAddr, Name)>;
+
 #[derive(Default)]
 struct State {
-    /// Addresses from DHCP.
-    dhcp_addresses: BTreeSet<IpAddr>,
+    leased: Leased,
     /// The Services from the last evaluation.
     served: ServicesByName,
     /// The snapshot of probe results that admission uses.
@@ -90,6 +95,7 @@ pub(super) struct AdmissionInputs<'a> {
     /// The nodes' addresses on additional interfaces.
     pub(super) node_link_addresses: &'a LinkAddresses,
     pub(super) links: &'a Links,
+    pub(super) next_hops: NextHops,
     /// The first uplink.
     pub(super) interface: &'a str,
     /// Virtual IPs of this agent's control plane.
@@ -108,7 +114,7 @@ pub(super) struct AdmissionResult {
     pub(super) refused: Vec<config::Service>,
     /// See [`draining`].
     pub(super) draining: BTreeSet<Name>,
-    conditions: BTreeMap<Name, Vec<ServiceCondition>>,
+    pub(super) conditions: BTreeMap<Name, Vec<ServiceCondition>>,
     /// The interfaces that Services may use; `None` allows any.
     interfaces: Option<Arc<[String]>>,
 }
@@ -159,9 +165,9 @@ impl Claims {
         (Self { cluster, leases, probe_results, probe_targets, state: Mutex::default() }, targets)
     }
 
-    /// Exempts addresses from conflict detection, because their DHCP clients have done it.
-    pub(super) fn set_leased(&self, addresses: BTreeSet<IpAddr>) {
-        self.state().dhcp_addresses = addresses;
+    /// Exempts addresses from the pools' rules and from conflict detection, which their DHCP clients have done.
+    pub(super) fn set_leased(&self, leased: Leased) {
+        self.state().leased = leased;
     }
 
     /// Keeps later subscriptions from reporting the present cluster state as a change.
@@ -264,12 +270,11 @@ impl Claims {
         inputs: &AdmissionInputs<'_>,
         only_addresses: Option<&BTreeSet<IpAddr>>,
     ) -> AdmissionResult {
-        // Check each Service on its own. Addresses from DHCP need no duplicate address detection.
         let cluster = self.cluster.borrow();
         let probe_results = self.state().probe_results.clone();
-        let mut checker = Checker::new(services, inputs, &cluster, &probe_results);
-        checker.duplicate_check.exempt.clone_from(&self.state().dhcp_addresses);
-        let Checked { mut requests, refused, reverted_edits } = checker.check_all(services, slices);
+        let leased = self.state().leased.clone();
+        let mut checker = Checker::new(services, inputs, &cluster, &probe_results, &leased);
+        let Checked { mut requests, refused, warnings } = checker.check_all(services, slices);
 
         // Ask the background tasks to look up the owners of the requested Leases, and to probe the requested addresses.
         let Checker { interfaces, named_leases, duplicate_check, .. } = checker;
@@ -288,9 +293,8 @@ impl Claims {
             port_conflicts::decide(&mut requests, &state.reservations, Instant::now());
         state.next_expiry = earliest(state.next_expiry, reservation_expiry);
 
-        // A Service that runs without its latest edit reports why that edit was refused.
-        for (name, refusal) in reverted_edits {
-            conditions.entry(name.clone()).or_default().push(refusal);
+        for (name, warning) in warnings {
+            conditions.entry(name.clone()).or_default().push(warning);
         }
 
         let services = admitted_services(services, &requests, &refused);
@@ -424,7 +428,6 @@ impl AdmissionResult {
     /// Adds the results of checking the Services' requests to `config`: their conditions, the refused Services, and the
     /// restriction to the allowed interfaces.
     pub(super) fn apply_to(self, config: &mut Config) {
-        // Each condition reports a port that another Service has won, or an edit that was refused.
         for (name, conditions) in self.conditions {
             if let Some(service) = config.services.get_mut(&name) {
                 Arc::make_mut(service).troubles.extend(conditions);

@@ -51,7 +51,7 @@ struct Watches {
 ///
 /// # Errors
 /// This Pod or its node cannot be identified.
-pub async fn follow(
+pub(crate) async fn follow(
     mut manager: Manager,
     options: Options,
     server: &Access,

@@ -164,10 +164,14 @@ impl Resolved {
         Ok(self.network.vlans.entry(link).or_insert(vlan))
     }
 
-    /// Returns the addresses that are leased by DHCP. They need no duplicate address detection, because the DHCP
-    /// clients do that.
-    pub(super) fn leased(&self) -> BTreeSet<IpAddr> {
-        self.network.dhcp.values().filter_map(|client| client.address).collect()
+    /// Returns each address that is leased by DHCP, with each Service for which it is.
+    pub(super) fn leased(&self) -> BTreeSet<(IpAddr, Name)> {
+        let mut leased = BTreeSet::new();
+        for client in self.network.dhcp.values() {
+            let Some(address) = client.address else { continue };
+            leased.extend(client.services.iter().map(|(name, _)| (address, name.clone())));
+        }
+        leased
     }
 
     /// Adds the results of resolving DHCP and VLAN requests to `config`: the Services whose requests could not be met,

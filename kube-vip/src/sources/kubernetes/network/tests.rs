@@ -162,7 +162,7 @@ fn an_address_is_inherited_only_from_its_own_status_and_without_a_record() {
     let none = DhcpBindings::new();
     let migrated = || service("a/web", &annotations, &["10.0.0.7"]);
     let resolved = run(&[], &[migrated()], &none);
-    assert_eq!(resolved.leased(), [[10, 0, 0, 7].into()].into());
+    assert_eq!(resolved.leased(), [([10, 0, 0, 7].into(), migrated().0)].into());
     let ended =
         resolved.network.dhcp.into_keys().map(|key| (key, DhcpBinding::default())).collect();
     assert!(run(&[], &[migrated()], &ended).leased().is_empty());

@@ -196,7 +196,6 @@ impl Node {
             links,
             &self.lease_namespace,
         );
-        // Addresses from DHCP need no duplicate address detection, because their DHCP clients have done that.
         self.claims.set_leased(resolved.leased());
 
         let (mut config, ports) = evaluate(&resolved.services)?;
@@ -249,6 +248,7 @@ impl Node {
             nodes: snapshot.nodes,
             node_link_addresses,
             links,
+            next_hops: self.next_hops.borrow().clone(),
             interface: &self.interface,
             control_plane: control_plane_vips,
             api_server_url,

@@ -34,20 +34,19 @@ use crate::config::{Config, ConfigError, DhcpBindings, FeatureData, Limits, Serv
 use crate::linux::cpu_time;
 use crate::settings::{Manager, ManagerOptions};
 use crate::sources::links::Links;
-use crate::sources::{Change, Source};
+use crate::sources::routes::next_hops::{self, NextHops};
+use crate::sources::{Change, Source, routes};
 use crate::view::LastOwned;
 
 /// Watches shared with other parts of the agent, so that each resource is watched only once.
-pub struct Watches {
+pub(crate) struct Watches {
     /// `None` if the settings do not need Nodes.
     pub nodes: Option<watch::Receiver<Option<Nodes>>>,
     /// `None` if Services are disabled.
     pub services: Option<watch::Receiver<Option<Services>>>,
     /// The addresses that no pool may give out.
     pub reserved: Reserved,
-    /// This node's addresses on additional interfaces, at startup.
-    pub link_addresses: Vec<IpAddr>,
-    /// Updates to `link_addresses`.
+    /// This node's addresses on additional interfaces.
     pub link_address_updates: watch::Receiver<Vec<IpAddr>>,
 }
 
@@ -57,43 +56,9 @@ pub(crate) struct PoolWatches {
     pub(crate) taken_leases: watch::Receiver<TakenLeases>,
 }
 
-/// Starts the Kubernetes source. With a control-plane VIP it does not require the API server, which may itself depend
-/// on that VIP. `leases` are the Leases that Service addresses are sharded over.
-///
-/// # Errors
-/// The settings are invalid for this host.
-pub async fn follow(
-    manager: Manager,
-    server: &Access,
-    leases: Option<&Shards>,
-) -> anyhow::Result<(Source, Watches)> {
-    follow_with_dhcp(manager, server, leases, channels::constant(None)).await
-}
-
-/// Starts the Kubernetes configuration source like [`follow`], and also gives it the DHCP leases (`bindings`) from
-/// [`Dhcp::bindings`](crate::features::dhcp::Dhcp::bindings). `shards` are the Kubernetes Leases that Service addresses
-/// are spread over.
-///
-/// # Errors
-/// The settings are invalid for this host.
-pub async fn follow_with_dhcp(
-    manager: Manager,
-    server: &Access,
-    shards: Option<&Shards>,
-    bindings: watch::Receiver<Option<DhcpBindings>>,
-) -> anyhow::Result<(Source, Watches)> {
-    // The publisher passes the data of optional features, here only DHCP, to the source.
-    let publisher = Publisher::default();
-    publisher.publish(bindings);
-
-    let options = ManagerOptions::default();
-    let (source, watches, _) =
-        follow_with_features(manager, &options, server, shards, &publisher).await?;
-    Ok((source, watches))
-}
-
 /// Starts the Kubernetes configuration source: builds this node's first configuration, and spawns the task that keeps
-/// it up to date. Also returns the watches that other parts of the agent share.
+/// it up to date. Also returns the watches that other parts of the agent share. With a control-plane VIP it does not
+/// require the API server, which may itself depend on that VIP.
 ///
 /// `shards` are the Leases that Service addresses are sharded over. Optional features, such as DHCP, pass their data in
 /// through `publisher`.
@@ -112,6 +77,10 @@ pub(crate) async fn follow_with_features(
     };
     let identity = Identity::new(&manager, options)?;
     let mut cluster = ClusterWatches::start(server, &manager, identity, local);
+    let next_hops = match manager.services {
+        Some(_) => routes::follow(next_hops::read).await?,
+        None => channels::constant(NextHops::default()),
+    };
 
     let mut node = Node {
         claims: Claims::start(server, &manager, cluster.nodes()),
@@ -126,6 +95,7 @@ pub(crate) async fn follow_with_features(
         default_route: uplinks.default_route,
         secret_routers: SecretRouters::default(),
         links,
+        next_hops,
         feature_data: publisher.subscribe(),
         feature_steps: Mutex::default(),
         wireguard: wireguard::Input::default(),
@@ -160,7 +130,7 @@ fn lease_namespace(manager: &Manager) -> Option<String> {
 }
 
 /// The minimum map sizes for these settings, regardless of the cluster's size.
-pub fn least_limits(manager: &Manager) -> Limits {
+pub(crate) fn least_limits(manager: &Manager) -> Limits {
     let has_load_balancer =
         manager.control_plane.as_ref().is_some_and(|plane| plane.balancer.is_some());
     match manager.services {
@@ -203,6 +173,7 @@ struct Node {
     secret_routers: SecretRouters,
     /// This node's interfaces, with VIPs filtered out.
     links: watch::Receiver<Links>,
+    next_hops: watch::Receiver<NextHops>,
     feature_data: watch::Receiver<FeatureData>,
     wireguard: wireguard::Input,
     /// The map sizes, fixed by the first evaluation.
@@ -233,6 +204,7 @@ struct Triggers {
     claims: Subscription,
     tunnels: watch::Receiver<wireguard::Input>,
     links: watch::Receiver<Links>,
+    next_hops: watch::Receiver<NextHops>,
     feature_data: watch::Receiver<FeatureData>,
     taken_leases: watch::Receiver<TakenLeases>,
     /// What [`Node::ddns_bindings`] returned at the last change of `feature_data`.
@@ -278,6 +250,7 @@ impl Node {
     ) -> Result<(Config, ServicePorts), ConfigError> {
         // This evaluation covers all changes so far, so they need not trigger another.
         self.links.mark_unchanged();
+        self.next_hops.mark_unchanged();
         self.claims.mark_seen();
 
         let known_peer_addresses = BTreeMap::new();
@@ -310,7 +283,6 @@ impl Node {
     fn shared_watches(&self, cluster: &ClusterWatches, config: &Config) -> Watches {
         let link_address_updates =
             link_addresses::watch_own(config.local_peer.clone(), self.links.clone());
-        let link_addresses = link_address_updates.borrow().clone();
         // These watches tell the allocator which addresses no pool may give out.
         let reserved = Reserved {
             server: self.server.clone(),
@@ -318,6 +290,7 @@ impl Node {
             // The results of DNS lookups.
             names: cluster.names(),
             links: self.links.clone(),
+            next_hops: self.next_hops.clone(),
             cluster: self.claims.cluster_state(),
         };
 
@@ -325,7 +298,6 @@ impl Node {
             nodes: cluster.nodes(),
             services: cluster.services(),
             reserved,
-            link_addresses,
             link_address_updates,
         }
     }
@@ -394,6 +366,7 @@ impl Node {
             claims: self.claims.subscribe(),
             tunnels,
             links: self.links.clone(),
+            next_hops: self.next_hops.clone(),
             feature_data: self.feature_data.clone(),
             taken_leases: cluster.taken_leases.clone(),
             ddns_bindings: None,
@@ -419,6 +392,7 @@ impl Node {
                 Scope::All
             }
             Ok(()) = triggers.links.changed() => Scope::All,
+            Ok(()) = triggers.next_hops.changed() => Scope::All,
             Ok(()) = triggers.taken_leases.changed() => Scope::All,
             Ok(()) = triggers.feature_data.changed() => {
                 // With dynamic DNS, the DHCP leases determine the control plane's VIPs, which affect everything.

@@ -83,7 +83,10 @@ impl Builder<'_, '_> {
     }
 
     pub(super) fn needs_port_guard(&self, service: &Service) -> bool {
-        self.rules.guards && !service.annotations.is_on("ignore-service-security")
+        // Go kube-vip's manifests allow this exception. An installation that protects its nodes does not.
+        let is_exempt =
+            service.annotations.is_on("ignore-service-security") && !self.rules.protects_node;
+        self.rules.guards && !is_exempt
     }
 
     /// Creates the VIP for each address of a Service, or updates it if an older Service already uses that address.

@@ -23,7 +23,7 @@ use super::{socket, unnumbered};
 use crate::config::{Peering, RouterAddress};
 use crate::linux::socket_table;
 
-pub use self::report::SessionReport;
+pub(crate) use self::report::SessionReport;
 pub(super) use self::routes::{DRAIN_DELAY, DesiredRoutes};
 
 /// The reconnect delay doubles up to the maximum. Routers with a listen range never initiate a connection.

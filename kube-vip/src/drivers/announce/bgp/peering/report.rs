@@ -12,7 +12,7 @@ use crate::config::{Router, RouterAddress};
 
 /// The status of one BGP session.
 #[derive(Clone, Debug)]
-pub struct SessionReport {
+pub(crate) struct SessionReport {
     /// The router's configured address or interface.
     pub router: String,
     /// The router's IP address, if known, and the BGP port.

@@ -26,7 +26,7 @@ const BATCH: usize = 64;
 const MAX_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Announces VIPs in the background until they are removed or the announcer is dropped.
-pub struct LinkAnnouncer {
+pub(crate) struct LinkAnnouncer {
     shared: Arc<Shared>,
     task: JoinHandle<()>,
 }
@@ -59,8 +59,6 @@ struct Transmitter {
     wire: Box<dyn Wire>,
     /// Whether an address may be announced at this moment.
     is_allowed: Box<dyn Fn(&IpAddr) -> bool + Send>,
-    /// The number of frames sent for each VIP; `None` if they are not counted.
-    frame_counts: Option<BTreeMap<IpAddr, u64>>,
 }
 
 impl LinkAnnouncer {
@@ -69,18 +67,14 @@ impl LinkAnnouncer {
     /// `allowed` says whether this host may still announce an address. It is asked before each frame, because the
     /// process may have been paused since the last plan, and old kernels do not block such outdated frames from packet
     /// sockets.
-    pub fn new(
+    pub(crate) fn new(
         wire: impl Wire + 'static,
         allowed: impl Fn(&IpAddr) -> bool + Send + 'static,
     ) -> Self {
         // The first call of `apply` replaces this.
         let placeholder_cadence = Cadence::new(Duration::from_secs(3), 0);
         let state = State {
-            transmitter: Transmitter {
-                wire: Box::new(wire),
-                is_allowed: Box::new(allowed),
-                frame_counts: Some(BTreeMap::new()),
-            },
+            transmitter: Transmitter { wire: Box::new(wire), is_allowed: Box::new(allowed) },
             cadence: placeholder_cadence,
             desired: CowSet::new(),
             scheduled: BTreeMap::new(),
@@ -98,18 +92,6 @@ impl LinkAnnouncer {
     pub(super) fn announce(&mut self, desired: &CowSet<Announcement>, interval: Duration) {
         self.shared.lock().apply(desired, interval, Instant::now());
         self.shared.changed.notify_one();
-    }
-
-    /// Frames sent for each VIP since the start.
-    pub fn sent(&self) -> BTreeMap<IpAddr, u64> {
-        self.shared.lock().transmitter.frame_counts.clone().unwrap_or_default()
-    }
-
-    /// Turns off the frame counters that [`sent`](Self::sent) returns. They would keep an entry in memory for every VIP
-    /// that was ever announced.
-    pub(crate) fn without_counts(self) -> Self {
-        self.shared.lock().transmitter.frame_counts = None;
-        self
     }
 }
 
@@ -302,8 +284,6 @@ impl Transmitter {
 
             if let Err(error) = self.wire.send(interface, frame) {
                 result = Err(error);
-            } else if let Some(frame_counts) = &mut self.frame_counts {
-                *frame_counts.entry(address).or_default() += 1;
             }
         }
         result

@@ -81,7 +81,7 @@ async fn a_new_vip_is_announced_at_once_in_both_forms_then_in_a_burst() {
         assert!(at.abs_diff(expected) <= 9, "{times:?}");
     }
     assert_eq!(times.len(), expected.len());
-    assert_eq!(bench.announcer.sent()[&"192.0.2.1".parse::<IpAddr>().unwrap()], 16);
+    assert_eq!(sent.len(), 16);
     assert_ne!(sent[14].1, sent[15].1, "the forms take turns after the burst");
 }
 
@@ -95,11 +95,13 @@ async fn thousands_of_vips_get_a_short_burst_and_then_take_turns() {
     assert_eq!(burst.len(), 3 * all.len());
     burst.dedup_by_key(|at| *at / 100);
     assert!(burst.len() == 3 && burst[0] < 10 && burst[2] >= 2000, "{burst:?}");
+    let mut turns = BTreeMap::<_, u32>::new();
     for _ in 0..2 * 30 {
         bench.pass(3_000).await;
-        assert_eq!(bench.times().len(), 300);
+        let frames = bench.frames.try_iter().map(|(_, frame, _)| frame);
+        assert_eq!(frames.map(|frame| *turns.entry(frame).or_default() += 1).count(), 300);
     }
-    assert!(bench.announcer.sent().values().all(|count| *count == 5));
+    assert!(turns.values().all(|count| *count == 2));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,21 +3,19 @@
 pub(crate) mod root;
 
 use std::fs::File;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-use aya::programs::CgroupAttachMode;
-use aya::programs::links::{FdLink, PinnedLink};
 use kube_vip_common::client::PROGRAMS;
 use tracing::{info, warn};
 
 use super::attach::chain;
 use super::object::Object;
 use super::pins::Pins;
-use super::sys::{network_namespace_cookie, update_link};
+use super::sys::{self, network_namespace_cookie, update_link};
 use crate::config::LocalClients;
 use crate::linux::memory;
 use crate::plan::Clients;
@@ -43,8 +41,8 @@ struct Attached {
 
 /// The link that keeps a program attached.
 enum CgroupLink {
-    Pinned(PinnedLink),
-    Open(#[expect(dead_code, reason = "closing it detaches the program")] FdLink),
+    Pinned(PathBuf),
+    Open(#[expect(dead_code, reason = "closing it detaches the program")] OwnedFd),
 }
 
 impl Sockets {
@@ -181,8 +179,8 @@ impl Attached {
         // The reverse order detaches the programs that redirect a socket to a backend before those that make it still
         // see the VIP as its peer.
         for link in self.links.into_iter().rev() {
-            if let CgroupLink::Pinned(link) = link
-                && let Err(error) = link.unpin()
+            if let CgroupLink::Pinned(pin) = link
+                && let Err(error) = std::fs::remove_file(pin)
             {
                 warn!(%error, "failed to detach a cgroup socket program");
             }
@@ -204,7 +202,7 @@ fn attach_program(
         && pin.exists()
     {
         match update_link(pin, program.fd()?.as_fd()) {
-            Ok(()) => return Ok(CgroupLink::Pinned(PinnedLink::from_pin(pin)?)),
+            Ok(()) => return Ok(CgroupLink::Pinned(pin.to_owned())),
             // The cgroup of the pinned link is gone.
             Err(error) => {
                 info!(program = name, error = %chain(&error), "replacing a stale cgroup link");
@@ -213,31 +211,33 @@ fn attach_program(
         }
     }
 
-    // `Single` sets no flag. Links always allow multiple programs, and the kernel rejects any flag with `EINVAL`
-    // (kernel/bpf/cgroup.c, `cgroup_bpf_link_attach`).
-    let link_id = program
-        .attach(directory, CgroupAttachMode::Single)
-        .map_err(|error| anyhow!("{}{}", chain(&error), hint(&error)))?;
-    let link = FdLink::try_from(program.take_link(link_id)?)?;
+    let link = sys::link_to_cgroup(program.fd()?.as_fd(), directory.as_fd(), attach_type(name)?);
+    let link = link.map_err(|error| match error.raw_os_error() {
+        Some(libc::EPERM) => anyhow!(
+            "{error} (NET_ADMIN is missing, or another program is attached in exclusive mode: \
+             `bpftool cgroup tree` shows it)"
+        ),
+        _ => error.into(),
+    })?;
 
-    match pin {
-        Some(pin) => Ok(CgroupLink::Pinned(link.pin(pin)?)),
-        None => Ok(CgroupLink::Open(link)),
-    }
+    let Some(pin) = pin else { return Ok(CgroupLink::Open(link)) };
+    sys::pin(pin, link.as_fd())?;
+    Ok(CgroupLink::Pinned(pin.to_owned()))
 }
 
-/// The likely causes of an attach error, to append to its message.
-fn hint(error: &aya::programs::ProgramError) -> &'static str {
-    let aya::programs::ProgramError::SyscallError(error) = error else {
-        return "";
-    };
-    match error.io_error.raw_os_error() {
-        Some(libc::EPERM) => {
-            " (NET_ADMIN is missing, or another program is attached in exclusive mode: \
-             `bpftool cgroup tree` shows it)"
-        }
-        _ => "",
-    }
+/// `enum bpf_attach_type` (include/uapi/linux/bpf.h).
+fn attach_type(program: &str) -> anyhow::Result<u32> {
+    Ok(match program {
+        "connect4" => 10,
+        "connect6" => 11,
+        "sendmsg4" => 14,
+        "sendmsg6" => 15,
+        "recvmsg4" => 19,
+        "recvmsg6" => 20,
+        "getpeername4" => 29,
+        "getpeername6" => 30,
+        _ => bail!("unknown socket program"),
+    })
 }
 
 /// Unpins the socket programs' links to all cgroups, including those of a previous agent.

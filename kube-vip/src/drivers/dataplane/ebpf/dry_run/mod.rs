@@ -16,7 +16,7 @@ use aya::programs::{ProgramError, ProgramInfo, TestRun as _, TestRunOptions};
 use kube_vip_common::stats::{Count, Reason};
 
 use self::flow_state::FlowState;
-pub use self::live::{FlowRecord, Live, NextHop, TableLookup};
+pub(crate) use self::live::{FlowRecord, Live, TableLookup};
 use super::object::{self, LoadError};
 use super::pins::{Pins, has_other_object};
 use super::records::Flow;

@@ -10,8 +10,8 @@ use kube_vip_common::filter::{self, Bit, Filter};
 use kube_vip_common::frontend::{PROXY_CAN_SERVE, Protocol};
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::vip::{
-    ANYONE, CONFINED, EGRESS, GUARDED, HELD, OWN, PROXIED, ROUTED, SERVED, VIRTUAL, VIRTUAL_MAC,
-    Vip,
+    ANYONE, CONFINED, EGRESS, GUARDED, HELD, OF_SERVICE, OWN, PROXIED, ROUTED, SERVED, VIRTUAL,
+    VIRTUAL_MAC, Vip,
 };
 
 use super::delta::Delta;
@@ -55,6 +55,7 @@ impl VipInputs {
             | flag_if(HELD, is_assigned_here)
             | flag_if(GUARDED, allows_only_balanced_ports)
             | flag_if(VIRTUAL_MAC, vip.has_virtual_mac)
+            | flag_if(OF_SERVICE, vip.of_service)
             | flag_if(EGRESS, vip.egress)
             | flag_if(CONFINED, answers_only_on_own_interface);
 

@@ -3,6 +3,7 @@
 mod bytes;
 mod elements;
 mod loader;
+mod probe;
 
 use std::ffi::{CString, c_long};
 use std::fs;
@@ -14,13 +15,14 @@ use std::path::Path;
 
 use aya::Pod;
 
-pub use crate::linux::poll::poll;
+pub(crate) use crate::linux::poll::poll;
 
 pub(crate) use self::bytes::RawMap;
 pub(crate) use self::elements::{
     insert, lookup, read_batches, remove, remove_batch, replace, update, update_batch,
 };
 pub(crate) use self::loader::loader;
+pub(crate) use self::probe::{load_btf, load_program};
 
 /// `enum bpf_cmd` (include/uapi/linux/bpf.h). The values must be `c_long`: on 32-bit targets a wider type would shift
 /// the following system call arguments.
@@ -32,15 +34,18 @@ mod command {
     pub(crate) const MAP_UPDATE_ELEM: c_long = 2;
     pub(crate) const MAP_DELETE_ELEM: c_long = 3;
     pub(crate) const MAP_GET_NEXT_KEY: c_long = 4;
+    pub(crate) const PROG_LOAD: c_long = 5;
     pub(crate) const OBJ_PIN: c_long = 6;
     pub(crate) const OBJ_GET: c_long = 7;
     pub(crate) const MAP_GET_FD_BY_ID: c_long = 14;
     pub(crate) const OBJ_GET_INFO_BY_FD: c_long = 15;
     pub(crate) const PROG_QUERY: c_long = 16;
+    pub(crate) const BTF_LOAD: c_long = 18;
     pub(crate) const BTF_GET_FD_BY_ID: c_long = 19;
     pub(crate) const MAP_LOOKUP_BATCH: c_long = 24;
     pub(crate) const MAP_UPDATE_BATCH: c_long = 26;
     pub(crate) const MAP_DELETE_BATCH: c_long = 27;
+    pub(crate) const LINK_CREATE: c_long = 28;
     pub(crate) const LINK_UPDATE: c_long = 29;
 }
 
@@ -300,6 +305,17 @@ pub(crate) fn pin(path: &Path, object: BorrowedFd<'_>) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = GetPinned { path: path.as_ptr() as u64, fd: fd_number(object), flags: 0 };
     bpf(command::OBJ_PIN, &mut attr).map(drop)
+}
+
+/// Attaches a program to a cgroup by a link. aya does so only if `uname` shows Linux 5.7, and it reads that of Raspberry
+/// Pi OS as 1.6.
+pub(crate) fn link_to_cgroup(
+    program: BorrowedFd<'_>,
+    cgroup: BorrowedFd<'_>,
+    attach_type: u32,
+) -> io::Result<OwnedFd> {
+    let mut attr = [fd_number(program), fd_number(cgroup), attach_type];
+    bpf(command::LINK_CREATE, &mut attr).map(into_owned_fd)
 }
 
 /// Atomically replaces the program of a pinned link.

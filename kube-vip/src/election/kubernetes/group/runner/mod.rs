@@ -1,5 +1,6 @@
 //! The task that does a group's I/O: messages, link checks and liveness.
 
+mod gateway;
 mod peers;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use kube_vip_kubernetes::nodes::Nodes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
+pub(super) use self::gateway::Gateway;
 use super::directory::{ContactInfo, Rejection};
 use super::link_check::{Addresses, Answer, FrameSender, LinkChecker, Outcome};
 use super::link_watch::LinkWatch;
@@ -47,6 +49,7 @@ pub(super) struct Runner {
     pub(super) nodes: Option<watch::Receiver<Option<Nodes>>>,
     pub(super) signer: Signer,
     pub(super) link_watch: LinkWatch,
+    pub(super) gateway: Gateway,
     /// The probed nodes, and when the group last asked for each.
     pub(super) probed_nodes: BTreeMap<String, Duration>,
     pub(super) claim_socket: AsyncPacketSocket,
@@ -102,6 +105,7 @@ impl Runner {
             let now = now();
             self.poll_election(&mut checker, &senders, now).await;
             self.probe_silent_links(&mut checker).await;
+            self.look_for_gateway(&mut checker, now).await;
 
             // Any event may call for a review, but reviews are rate limited.
             is_review_postponed = now < next_review;
@@ -240,7 +244,10 @@ impl Runner {
 
         self.link_watch.hear_neighbour(interface);
         self.shared.group.with(|group| match sender {
-            FrameSender::Gateway => group.hear_gateway(now()),
+            FrameSender::Gateway(mac) => {
+                self.gateway.macs.insert(interface, mac);
+                group.hear_gateway(now());
+            }
             FrameSender::Other => group.hear_link(now()),
         });
     }
@@ -255,8 +262,14 @@ impl Runner {
     /// came by UDP.
     async fn receive_message(&mut self, bytes: &[u8], link: Option<(u32, Mac)>) {
         let (interface, source) = link.unzip();
-        match self.deliver_message(bytes, interface, source) {
-            Ok(node) => self.hear_peer(&node, interface),
+        let relayed = bytes.strip_prefix(gateway::MARKER);
+        match self.deliver_message(relayed.unwrap_or(bytes), interface, source) {
+            // Such a message does not show that packets can be forwarded to its sender.
+            Ok(node) if relayed.is_some() => self.gateway.hear_relayed(now(), node),
+            Ok(node) => {
+                self.hear_peer(&node, interface);
+                self.gateway.hear_directly(now(), node);
+            }
             // The pause bounds the CPU time that a flood of forged signatures can take.
             Err(Rejection::Forged) => sleep(FORGERY_PAUSE).await,
             Err(Rejection::Irrelevant) => {}
@@ -277,8 +290,8 @@ impl Runner {
         Ok(node.to_owned())
     }
 
-    /// Signs `message` and sends it to the other agents in two ways: as an Ethernet broadcast on the VIPs' links, where
-    /// no host firewall applies, and by UDP to each agent.
+    /// Signs `message` and sends it to the other agents as an Ethernet broadcast on the VIPs' links, where no host
+    /// firewall applies, and by UDP to each agent. Those that seem cut off also get it through the gateway.
     fn send(&mut self, message: &Message, senders: &UdpSenders) {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
@@ -286,13 +299,20 @@ impl Runner {
             return;
         }
 
+        let links = self.vip_links();
         let mut recipients = Vec::new();
-        for agent in directory.agents.values() {
-            if let Some(address) = primary_address(&agent.contact, &config) {
-                recipients.push(SocketAddr::new(address, agent.contact.port));
+        let mut relays = Vec::new();
+        for (node, agent) in &directory.agents {
+            let Some(address) = primary_address(&agent.contact, &config) else { continue };
+            let recipient = SocketAddr::new(address, agent.contact.port);
+            recipients.push(recipient);
+
+            if self.gateway.is_only_path_from(node)
+                || self.shared.group.with(|group| group.misses(now(), node))
+            {
+                relays.extend(self.gateway.relay_to(recipient, &links, &config));
             }
         }
-        let links = self.vip_links();
         drop(directory);
         drop(config);
 
@@ -305,6 +325,9 @@ impl Runner {
             }
             for recipient in &recipients {
                 senders.send_to(&datagram, *recipient);
+            }
+            for relay in &relays {
+                let _ = self.claim_socket.send(relay.interface, &relay.frame(&datagram));
             }
         }
     }

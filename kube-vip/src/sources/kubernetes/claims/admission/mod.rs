@@ -17,6 +17,7 @@ use super::super::link_addresses::{self, LinkAddresses};
 use crate::settings::Class;
 use crate::sources::kubernetes::balancers::{claimed_addresses, is_left_to_other_balancer};
 use crate::sources::links::Links;
+use crate::sources::routes::next_hops::NextHops;
 use crate::text::{quote, words};
 
 /// The cluster state from which address ownership is derived.
@@ -27,6 +28,7 @@ pub(super) struct AddressSources<'a> {
     pub(super) node_link_addresses: &'a LinkAddresses,
     /// This node's interfaces.
     pub(super) links: &'a Links,
+    pub(super) next_hops: &'a NextHops,
     /// Virtual IPs of this agent's control plane.
     pub(super) control_plane: &'a [IpAddr],
     /// Control-plane VIPs of other agents, with the Leases that record them.
@@ -57,6 +59,7 @@ enum AddressOwner<'a> {
     /// A control-plane VIP, with its Lease if other agents manage it.
     ControlPlane(Option<&'a LeaseName>),
     ApiServer,
+    Router,
     /// A Service's cluster IP.
     Service(&'a Name),
     /// Assigned to a Service by another load balancer.
@@ -84,6 +87,7 @@ impl fmt::Display for AddressOwner<'_> {
                 write!(f, "the control plane's virtual IP, according to Lease {lease}")
             }
             Self::ApiServer => f.write_str("the API server's address"),
+            Self::Router => f.write_str("a router of the nodes, which would be cut off from it"),
             Self::Service(name) => write!(f, "the cluster IP of Service {name}"),
             Self::Foreign(name) => write!(f, "assigned to Service {name} by another load balancer"),
             Self::Broadcast => f.write_str("the broadcast address of its network"),
@@ -166,6 +170,10 @@ impl<'a> Admission<'a> {
         outside_error(namespace, address, &allowed, &origin)
     }
 
+    pub(super) fn has_allowed_networks(&self, namespace: &str) -> bool {
+        self.allowed.is_some() || self.allowed_networks_annotation(namespace).is_some()
+    }
+
     /// Returns the text of a Namespace's allowed-networks annotation, unless that is absent or blank.
     fn allowed_networks_annotation(&self, namespace: &str) -> Option<&str> {
         let Allowed(text) = self.namespaces.get(namespace)?;
@@ -198,11 +206,15 @@ type AddressOwners<'a> = HashMap<IpAddr, AddressOwner<'a>>;
 fn address_owners<'a>(sources: &AddressSources<'a>) -> AddressOwners<'a> {
     let mut owners = HashMap::new();
 
+    owners.extend(sources.next_hops.all.iter().map(|address| (*address, AddressOwner::Router)));
     // These are the addresses that nodes have on additional interfaces.
     for (name, addresses) in sources.node_link_addresses {
         add_node(&mut owners, name, addresses);
     }
     apply_service_statuses(&mut owners, sources);
+    // A route may lead through an address that we serve, as to a VPN, but the default route cannot.
+    owners
+        .extend(sources.next_hops.gateways.iter().map(|address| (*address, AddressOwner::Router)));
 
     for subnet in link_addresses::subnets(sources.links) {
         add_subnet(&mut owners, subnet);

@@ -52,6 +52,10 @@ fn refusal(namespace: &str, address: &str, allowed: Option<&[IpNet]>) -> String 
         nodes: &nodes,
         node_link_addresses: &published,
         links: &links,
+        next_hops: &NextHops {
+            gateways: [ip("10.0.0.1")].into(),
+            all: ["10.0.0.1", "10.0.0.2", "10.0.0.88"].map(ip).into(),
+        },
         control_plane: &[ip("10.0.0.100")],
         other_control_planes: &[(ip("10.0.0.101"), lease)].into(),
         api_server: Some(ip("10.9.9.9")),
@@ -127,4 +131,12 @@ fn allowed_networks_apply_globally_and_per_namespace() {
         );
     }
     assert!(!refusal("limited", "10.0.0.50", None).is_empty());
+}
+
+#[test]
+fn a_router_is_refused_unless_it_is_a_service_of_ours() {
+    for router in ["10.0.0.1", "10.0.0.2"] {
+        assert!(refusal("shop", router, None).contains("a router of the nodes"), "{router}");
+    }
+    assert_eq!(refusal("shop", "10.0.0.88", None), "");
 }

@@ -4,7 +4,6 @@
 //! by tenants. If no status lists the port, [`services`](crate::sources::kubernetes::services) gives it to the oldest
 //! Service. A Service that waits for endpoints has a status too, but holds its ports only for a limited time.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,13 +28,6 @@ pub(super) struct ServiceRequest<'a> {
     pub(super) has_pods: bool,
     /// The Service gets no new connections until it has endpoints.
     pub(super) awaits_endpoints: bool,
-}
-
-impl ServiceRequest<'_> {
-    /// Orders the oldest Service first, and those of the same age by name.
-    pub(super) fn cmp_by_age(&self, other: &Self) -> Ordering {
-        (&self.service.created, self.name).cmp(&(&other.service.created, other.name))
-    }
 }
 
 /// Since when a Service has waited for endpoints, and the addresses and ports that it served until then.

@@ -3,42 +3,14 @@
 //! When in doubt, a network counts as routed: a route in any table will do, since a policy rule may select it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::Duration;
 
 use ipnet::IpNet;
-use rtnetlink::MulticastGroup;
-use rtnetlink::packet_core::{NetlinkDeserializable as _, NetlinkHeader};
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
-use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
-use tracing::debug;
 
-use crate::linux::cpu_time::timed;
-use crate::linux::netlink::{Events, NetlinkError, dump_now};
-
-/// IPv4 routes vanish with their link or address, without an event of their own.
-const GROUPS: [MulticastGroup; 4] = [
-    MulticastGroup::Link,
-    MulticastGroup::Ipv4Ifaddr,
-    MulticastGroup::Ipv4Route,
-    MulticastGroup::Ipv6Route,
-];
-
-/// Any event causes a dump, so losing some does no harm.
-const EVENT_BUFFER: usize = 4096;
-
-const MIN_PAUSE: Duration = Duration::from_millis(500);
-const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The pause after a reading is at least this multiple of its CPU time.
-const PAUSE_FACTOR: u32 = 50;
-
-/// The limit for the routes of an IP version, and for the gaps between them. Beyond it, the host is a router.
-const MAX_NETWORKS: usize = 8192;
+use super::{MAX_ROUTES, ip_address, list};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unrouted {
@@ -55,57 +27,20 @@ struct Route {
     is_ban: bool,
 }
 
-/// Returns a channel with the networks to which this host has no route. Reads the routes once before it returns, and
-/// then after netlink events or at least every [`RESYNC_INTERVAL`], until all receivers are dropped.
-pub(crate) async fn follow() -> Result<watch::Receiver<Unrouted>, NetlinkError> {
-    let mut events = Events::open(&GROUPS, EVENT_BUFFER)?;
-    let (sender, receiver) = watch::channel(Unrouted::default());
-    let mut pause = publish(&sender).await;
-
-    tokio::spawn(async move {
-        while !sender.is_closed() {
-            sleep(pause).await;
-            let _ = timeout(RESYNC_INTERVAL, events.next()).await;
-            // Discard the queued events, because one reading of the routes covers them all.
-            while events.try_next().is_some() {}
-
-            pause = publish(&sender).await;
-        }
-    });
-    Ok(receiver)
-}
-
-/// Reads the routes, and publishes the unrouted networks if they have changed. Returns the pause before the next
-/// reading, which grows with the CPU time of this one.
-async fn publish(sender: &watch::Sender<Unrouted>) -> Duration {
-    let (unrouted, cost) = spawn_blocking(|| timed(read)).await.unwrap_or_default();
-    if *sender.borrow() != unrouted {
-        sender.send_replace(unrouted);
-    }
-    MIN_PAUSE.max(cost * PAUSE_FACTOR)
-}
-
 /// Lists the routes of both IP versions. Finds the networks that have no route, and one network that the administrator
 /// has banned with a route, for instance of type `blackhole`. Blocks.
-fn read() -> Unrouted {
+pub(crate) fn read() -> Unrouted {
     let mut unrouted = Unrouted::default();
     for (family, unspecified) in [
         (AddressFamily::Inet, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         (AddressFamily::Inet6, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
     ] {
         let all_addresses = IpNet::new_assert(unspecified, 0);
-        let mut query = RouteMessage::default();
-        query.header.address_family = family;
-        let query = RouteNetlinkMessage::GetRoute(query);
+        let routes = list(family, |route| parse(route, all_addresses));
 
-        match dump_now(query, MAX_NETWORKS, |payload| parse(payload, all_addresses)) {
-            Ok(routes) => {
-                // One banned network is enough, because it only serves as the example in a warning.
-                unrouted.banned = unrouted.banned.or(smallest_banned_network(&routes));
-                unrouted.networks.extend(gaps(all_addresses, &routes));
-            }
-            Err(error) => debug!(%error, "failed to list the routes"),
-        }
+        // One banned network is enough, because it only serves as the example in a warning.
+        unrouted.banned = unrouted.banned.or(smallest_banned_network(&routes));
+        unrouted.networks.extend(gaps(all_addresses, &routes));
     }
     unrouted
 }
@@ -117,16 +52,12 @@ fn smallest_banned_network(routes: &[Route]) -> Option<IpNet> {
     bans.map(|route| route.destination).max_by_key(IpNet::prefix_len)
 }
 
-/// Parses the payload of a netlink route message; `None` if the route says nothing about which networks this host can
+/// Converts a listed route; `None` if the route says nothing about which networks this host can
 /// reach. `all_addresses` is `0.0.0.0/0` or `::/0`, according to the route's IP version.
 ///
 /// A ban is a discarding route, such as a blackhole, that the administrator has added to shut out clients.
-fn parse(payload: &[u8], all_addresses: IpNet) -> Option<Route> {
-    let mut header = NetlinkHeader::default();
-    header.message_type = libc::RTM_NEWROUTE;
-    let Ok(RouteNetlinkMessage::NewRoute(route)) =
-        RouteNetlinkMessage::deserialize(&header, payload)
-    else {
+fn parse(route: Option<RouteMessage>, all_addresses: IpNet) -> Option<Route> {
+    let Some(route) = route else {
         // A route that cannot be parsed may lead anywhere, so it counts as a default route.
         return Some(Route { destination: all_addresses, counts_as_routed: true, is_ban: false });
     };
@@ -143,8 +74,7 @@ fn parse(payload: &[u8], all_addresses: IpNet) -> Option<Route> {
 /// counts.
 fn destination_address(route: &RouteMessage) -> Option<IpAddr> {
     route.attributes.iter().rev().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+        RouteAttribute::Destination(address) => ip_address(address),
         _ => None,
     })
 }
@@ -180,7 +110,7 @@ fn is_ban(route: &RouteHeader) -> bool {
 /// The result is empty if there are no routes at all, or so many that the list may be incomplete: when in doubt, a
 /// network counts as routed.
 fn gaps(all: IpNet, routes: &[Route]) -> Vec<IpNet> {
-    if routes.is_empty() || routes.len() >= MAX_NETWORKS {
+    if routes.is_empty() || routes.len() >= MAX_ROUTES {
         return Vec::new();
     }
 
@@ -190,7 +120,7 @@ fn gaps(all: IpNet, routes: &[Route]) -> Vec<IpNet> {
     gaps
 }
 
-/// Adds the parts of `network` that have no route to `gaps`, up to [`MAX_NETWORKS`] in all. A network that is only
+/// Adds the parts of `network` that have no route to `gaps`, up to [`MAX_ROUTES`] in all. A network that is only
 /// partly routed is split into halves, recursively.
 ///
 /// `is_routed` says whether `network` is covered by a less specific route. A route for exactly this network overrides
@@ -208,7 +138,7 @@ fn add_gaps(network: IpNet, routes: &[Route], mut is_routed: bool, gaps: &mut Ve
         for half in network.subnets(network.prefix_len() + 1).into_iter().flatten() {
             add_gaps(half, &more_specific, is_routed, gaps);
         }
-    } else if !is_routed && gaps.len() < MAX_NETWORKS {
+    } else if !is_routed && gaps.len() < MAX_ROUTES {
         gaps.push(network);
     }
 }
