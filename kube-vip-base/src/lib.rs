@@ -3,13 +3,10 @@
 #![forbid(unsafe_code)]
 
 pub mod btf;
-#[doc(hidden)]
 pub mod cadence;
 mod cow_map;
 mod cow_set;
-#[doc(hidden)]
 pub mod ipv6_stages;
-#[doc(hidden)]
 pub mod name_service;
 mod reuse;
 mod symbol;

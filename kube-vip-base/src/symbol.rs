@@ -5,7 +5,9 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::num::NonZeroU32;
 use std::ops::Deref;
-use std::sync::{LazyLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::LazyLock;
+
+use parking_lot::RwLock;
 
 /// Limit on new strings per namespace. It fits all Node names, in case the Nodes are listed last.
 const MAX_PER_NAMESPACE: usize = 8192;
@@ -67,25 +69,17 @@ impl Interner {
 
 static INTERNER: LazyLock<RwLock<Interner>> = LazyLock::new(RwLock::default);
 
-fn interner() -> RwLockReadGuard<'static, Interner> {
-    INTERNER.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn interner_mut() -> RwLockWriteGuard<'static, Interner> {
-    INTERNER.write().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Symbol {
     pub fn as_str(self) -> &'static str {
-        interner().all[self.0.get() as usize - 1]
+        INTERNER.read().all[self.0.get() as usize - 1]
     }
 
     /// Interns the name of an existing Kubernetes Node. Such names do not count against the limit on how many strings a
     /// namespace may intern.
     pub fn of_node(name: &str) -> Self {
         let symbol = Self::from(name);
-        if !interner().nodes.contains(&symbol) {
-            interner_mut().nodes.insert(symbol);
+        if !INTERNER.read().nodes.contains(&symbol) {
+            INTERNER.write().nodes.insert(symbol);
         }
         symbol
     }
@@ -95,12 +89,12 @@ impl Symbol {
     /// Interned strings are never freed, so each namespace may add only a limited number. Returns `None` if the text is
     /// new and that quota is used up.
     pub fn heard(text: &str, namespace: &str) -> Option<Self> {
-        if let Some(known) = interner().known.get(text) {
+        if let Some(known) = INTERNER.read().known.get(text) {
             return Some(*known);
         }
 
         // The quota is taken out of its map for a while, so that the interner can be changed too.
-        let mut interner = interner_mut();
+        let mut interner = INTERNER.write();
         let mut quota = interner.quotas.remove(namespace).unwrap_or_default();
 
         // Node names are exempt from the quota, but some may have been charged before their Node was known.
@@ -122,10 +116,10 @@ impl Symbol {
 
 impl From<&str> for Symbol {
     fn from(text: &str) -> Self {
-        if let Some(known) = interner().known.get(text) {
+        if let Some(known) = INTERNER.read().known.get(text) {
             return *known;
         }
-        interner_mut().add(text)
+        INTERNER.write().add(text)
     }
 }
 

@@ -17,7 +17,6 @@ pub const NO_ETHERNET: u32 = 1;
 /// A VLAN or macvlan device above it is an uplink too.
 pub const HAS_UPPER_UPLINK: u32 = 2;
 /// No uplink, but a way for clients to the VIPs that this host holds. Other hosts may have no route to them.
-#[doc(hidden)]
 pub const SIDE_DEVICE: u32 = 4;
 
 assert_size!(Device: 8);

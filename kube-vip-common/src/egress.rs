@@ -22,16 +22,13 @@ pub const fn is_usable(block_number: u8) -> bool {
 }
 
 /// The entry of [`Tunnels`] for protocols without ports. No node can claim this block.
-#[doc(hidden)]
 pub const PORTLESS: u8 = block(30000);
 
 /// The `skb->priority` of a reply that nftables relays to another node. It matches no qdisc class, and its low bits
 /// mean best effort.
-#[doc(hidden)]
 pub const RELAYED_PRIORITY: u32 = 0x6b80;
 
 /// Value of `RELAYED`: where nftables has last relayed a flow's reply.
-#[doc(hidden)]
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Relayed {
@@ -51,7 +48,6 @@ pub struct Tunnels {
 }
 
 /// Value of `FAR_TUNNELS`: the whole indices, for a VIP whose [`Tunnels`] have no room for some.
-#[doc(hidden)]
 pub type FarTunnels = [u16; 256];
 
 assert_size!(Tunnels: 256, Relayed: 24);

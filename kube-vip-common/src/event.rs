@@ -38,7 +38,6 @@ pub const ND_CONFLICT: u32 = 2;
 /// No source port was free for a new NAT flow.
 pub const PORTS_EXHAUSTED: u32 = 3;
 /// A backend's refusal was withheld from its client.
-#[doc(hidden)]
 pub const REFUSAL_WITHHELD: u32 = 4;
 /// A line for the log; the lower bits are a [`Reason`](crate::stats::Reason). Not limited by [`INTERVAL`].
 pub const LOG_LINE: u32 = 1 << 16;

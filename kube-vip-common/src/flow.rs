@@ -109,28 +109,23 @@ pub const BACKEND_DONE: u16 = 8;
 pub const RESET: u16 = 16;
 
 /// Flow record flag: a UDP client was still sending after the second in which its flow was confirmed.
-#[doc(hidden)]
 pub const LASTING: u16 = 32;
 
 /// Flag of both records of a flow that netfilter translates. They hold the frontend's address and the backend's id, so
 /// a release that does not know this flag leaves the packets unchanged too.
-#[doc(hidden)]
 pub const UNTRANSLATED: u16 = 64;
 
 /// Mask of the FIN and RST flags.
 pub const ENDS: u16 = CLIENT_DONE | BACKEND_DONE | RESET;
 
 /// Flow record flag: the client has sent nothing since the backend's FIN.
-#[doc(hidden)]
 pub const UNACKNOWLEDGED: u16 = 128;
 
 /// The bits of a flow record in which the agent counts a connection's idle time. The next segment clears them, so
 /// that a busy connection needs no timestamp.
-#[doc(hidden)]
 pub const IDLE_STEPS: u16 = 0xf00;
 
 /// Mask of all flags that a segment may change.
-#[doc(hidden)]
 pub const STATE: u16 = ENDS | UNACKNOWLEDGED | IDLE_STEPS;
 
 /// Seconds that a closed flow stays valid, to allow for retransmitted final segments and forged RSTs.

@@ -128,23 +128,18 @@ pub const SILENT: u32 = 1 << 8;
 pub const PROXY_SERVES_PODS: u32 = 1 << 9;
 
 /// Flag of [`Frontend`]: a refused connection could go to another backend.
-#[doc(hidden)]
 pub const HAS_SPARE_BACKEND: u32 = 1 << 10;
 
 /// Flag of [`Frontend`]: new flows to local backends get a label instead of a new destination.
-#[doc(hidden)]
 pub const THROUGH_NETFILTER: u32 = 1 << 11;
 
 /// Flag of [`Frontend`]: segments of unknown connections are dropped instead of reset.
-#[doc(hidden)]
 pub const AWAITS_BACKEND: u32 = 1 << 12;
 
 /// Flag of [`Frontend`]: the service proxy of any node reaches all backends, and replies for them.
-#[doc(hidden)]
 pub const PROXY_CAN_SERVE: u32 = 1 << 13;
 
 /// Flag of [`Frontend`]: it only remains for its open connections, so sockets are not redirected.
-#[doc(hidden)]
 pub const RETIRED: u32 = 1 << 14;
 
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);

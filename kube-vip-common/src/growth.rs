@@ -56,11 +56,9 @@ pub struct Budget {
 }
 
 /// [`Budget::is_limited`]: the first packet of each flow is counted.
-#[doc(hidden)]
 pub const COUNTS_NEW: u32 = 1;
 
 /// [`Budget::is_limited`]: flows are counted when they leave the half-open table, so a flood uses no budget.
-#[doc(hidden)]
 pub const COUNTS_CONFIRMED: u32 = 2;
 
 /// Value of `NEW_FLOWS`. Only the programs write it.

@@ -9,7 +9,6 @@ pub const MAX_BACKENDS: usize = 8192;
 /// Value of `HANDSHAKES`. The counters wrap.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Handshakes {
     /// SYNs that had no answer yet, and the first packets of other flows.
     pub opened: u32,

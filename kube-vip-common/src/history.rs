@@ -53,7 +53,6 @@ impl Past {
 }
 
 /// The previous hosts of a slot: distinct indices into `NODES`, most recent first, padded with 0.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct History(pub [u16; DEPTH]);
 
@@ -166,7 +165,6 @@ impl History {
 /// Returns the number of steps between two ranks, which are places in the cyclic order in which hosts are tried.
 ///
 /// The flag bit [`SILENT_RANK`] is above all places. So the remainder both removes that flag and closes the cycle.
-#[doc(hidden)]
 #[inline(always)]
 pub const fn distance(from: u32, to: u32) -> u32 {
     to.wrapping_sub(from) % SILENT_RANK
@@ -176,7 +174,6 @@ pub const fn distance(from: u32, to: u32) -> u32 {
 /// index into `NODES`, or 0 for none, and `attempt` counts how often the segment was passed on.
 ///
 /// Returns the peer and the next count, or `None` if there is no such peer, or the count has reached its limit, `LAST`.
-#[doc(hidden)]
 #[inline(always)]
 pub fn to_reporter(attempt: u8, reporter: u16) -> Option<(u16, u8)> {
     let is_peer = reporter != 0 && reporter != THIS_NODE;
@@ -184,7 +181,6 @@ pub fn to_reporter(attempt: u8, reporter: u16) -> Option<(u16, u8)> {
 }
 
 /// A slot of the table that is being replaced.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PreviousSlot {
     pub history: History,

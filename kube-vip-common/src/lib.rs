@@ -20,7 +20,6 @@ pub mod egress;
 pub mod event;
 pub mod filter;
 pub mod flow;
-#[doc(hidden)]
 pub mod flow_cache;
 pub mod fragment;
 pub mod frontend;
@@ -28,7 +27,6 @@ pub mod growth;
 pub mod handshake;
 pub mod hash;
 pub mod history;
-#[doc(hidden)]
 pub mod label;
 pub mod lease;
 pub mod maglev;

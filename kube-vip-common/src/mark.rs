@@ -35,7 +35,6 @@ const MIN_DELIVERED_TTL: u8 = 2;
 pub const DEFAULT_TTL: u8 = 64;
 
 /// TTL of a segment that is delivered to the closed port. No host may send it (RFC 1122 §3.2.1.7).
-#[doc(hidden)]
 pub const REFUSED_TTL: u8 = 0;
 
 /// TTL that exempts an agent's own packets to backends from balancing. Trusted only from a peer's MAC and IP address.

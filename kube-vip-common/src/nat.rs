@@ -164,7 +164,6 @@ pub const fn is_idle(last_seen: u32, now: u32, state: u16, is_tcp: bool) -> bool
 
 /// Whether both ends have closed, and their last segments have had time to arrive. The backend may still have the
 /// connection in TIME-WAIT. `seen` is the time of the last packet, in seconds like `now`.
-#[doc(hidden)]
 #[inline(always)]
 pub const fn is_finished(seen: u32, now: u32, state: u16) -> bool {
     const LINGER_SECONDS: u32 = 2;

@@ -7,16 +7,13 @@ use crate::assert_size;
 pub const THIS_NODE: u16 = 1;
 
 /// The most entries of `NODES`: Kubernetes' 5,000 nodes, and paths to them.
-#[doc(hidden)]
 pub const MAX_ENTRIES: u32 = 1 << 13;
 
 /// Where an index into `NODES` has only a byte, this value stands for itself and all greater ones. The index is then
 /// in `FAR_NODES` or `FAR_TUNNELS`, so that small clusters keep small tables and need no further lookup.
-#[doc(hidden)]
 pub const FAR: u16 = 255;
 
 /// The bit in [`Node::rank`] of a host that has stopped answering. It is above those of any position.
-#[doc(hidden)]
 pub const SILENT_RANK: u32 = 1 << 16;
 
 /// Value of `NODES`.

@@ -29,7 +29,6 @@ pub const REPLIES_BLOCKED: u32 = 4;
 /// The network drops the sender's TCP connections if their replies take another way. Valid without [`REPORTED`].
 pub const NEEDS_SYMMETRIC_TCP: u32 = 8;
 /// In the reply to a `Goodbye`: the sender's tables may still lead to the receiver.
-#[doc(hidden)]
 pub const STILL_FORWARDS: u32 = 16;
 
 /// In place of a port, it asks for a SYN-ACK that leaves the receiver, but never reaches the sender.

@@ -77,19 +77,15 @@ pub const UNATTENDED: u32 = 16384;
 pub const HAS_UNATTENDED_PEER: u32 = 32768;
 
 /// The agent excludes backends that refuse connections, so their first refusal can be withheld.
-#[doc(hidden)]
 pub const EXCLUDES_BACKENDS: u32 = 1 << 16;
 
 /// Some frontend may be delivered through netfilter.
-#[doc(hidden)]
 pub const USES_NETFILTER: u32 = 1 << 17;
 
 /// `SOURCE_RANGES` lists networks to which this host has no route.
-#[doc(hidden)]
 pub const LACKS_ROUTES: u32 = 1 << 18;
 
 /// Some entry of `DEVICES` is a side device.
-#[doc(hidden)]
 pub const HAS_SIDE_DEVICES: u32 = 1 << 19;
 
 assert_size!(Settings: 40);

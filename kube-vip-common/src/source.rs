@@ -23,7 +23,6 @@ pub const RANGES: usize = 1 << 18;
 /// Returns the reserved frontend id under which `SOURCE_RANGES` lists the networks to which this host has no route.
 ///
 /// Each IP version has its own id, because an IPv6 prefix can cover the IPv4-mapped addresses.
-#[doc(hidden)]
 #[inline(always)]
 pub const fn unrouted_id(is_ipv4: bool) -> u32 {
     if is_ipv4 { u32::MAX } else { u32::MAX - 1 }

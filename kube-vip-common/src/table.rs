@@ -87,7 +87,6 @@ pub const fn is_settling(changed_at: u32, now: u32) -> bool {
 
 /// Whether any host may have applied the table's last change within the last `seconds`. `changed` is the time of that
 /// change in seconds, or 0 for none. Hosts apply it up to `CONVERGENCE_SECONDS` apart.
-#[doc(hidden)]
 #[inline(always)]
 pub const fn has_changed_within(seconds: u32, changed: u32, now: u32) -> bool {
     // The coarse clock `now` may lag behind `changed`, so both sides of the comparison include the maximum lag.
@@ -175,7 +174,6 @@ impl Slot {
 
     /// Builds a slot for a backend on any `node`, even if that index does not fit into the slot's byte for it. A large
     /// index is stored as [`FAR`], which tells readers to look the backend up in `FAR_NODES`.
-    #[doc(hidden)]
     pub const fn on_any_node(backend: u32, node: u16) -> Self {
         Self::new(backend, if node < FAR { node } else { FAR })
     }

@@ -1,12 +1,13 @@
 //! Tracks which watches are interrupted, so that the agent can report a stale view.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http::{Request, Response};
 use kube::Client;
 use kube::client::Body;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tower::service_fn;
 
@@ -72,11 +73,11 @@ impl Freshness {
         // is, because a watch has no resource name before its first list. So report the error of any such watch as the
         // reason.
         let error_before_first_list =
-            watches.iter().find_map(|watch| lock(watch).error_before_first_list());
+            watches.iter().find_map(|watch| watch.lock().error_before_first_list());
 
         let mut resources = BTreeMap::<_, Option<Stale>>::new();
         for watch in &watches {
-            let state = lock(watch);
+            let state = watch.lock();
             let Some(resource) = &state.resource else { continue };
             let stale = state.staleness(error_before_first_list.as_deref());
 
@@ -90,7 +91,7 @@ impl Freshness {
     /// Returns how long ago the [saved state](crate::saved) was written, or `None` if no cache uses restored objects
     /// any more. If several do, the most recently written counts.
     pub fn saved_age(&self) -> Option<Duration> {
-        let restored = self.watches().into_iter().filter_map(|watch| lock(&watch).restored);
+        let restored = self.watches().into_iter().filter_map(|watch| watch.lock().restored);
         restored
             .map(|(restored_at, age_at_restore)| {
                 age_at_restore.saturating_add(restored_at.elapsed())
@@ -99,13 +100,13 @@ impl Freshness {
     }
 
     fn watches(&self) -> Vec<Arc<Mutex<State>>> {
-        lock(&self.0).iter().filter_map(Weak::upgrade).collect()
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Reports a resource as restored from saved state for as long as the result lives.
     pub(crate) fn track_saved(&self, resource: &str, age: Duration) -> Tracker {
         let tracker = self.track();
-        *lock(&tracker.0) = State {
+        *tracker.0.lock() = State {
             resource: Some(resource.to_owned()),
             restored: Some((Instant::now(), age)),
             ..State::default()
@@ -116,7 +117,7 @@ impl Freshness {
     /// Tracks a watch for as long as the result lives.
     pub(crate) fn track(&self) -> Tracker {
         let state = Arc::default();
-        let mut watches = lock(&self.0);
+        let mut watches = self.0.lock();
         watches.retain(|watch| watch.strong_count() > 0);
         watches.push(Arc::downgrade(&state));
         Tracker(state)
@@ -131,14 +132,14 @@ impl Tracker {
     /// Records that the watch has failed with `error`. Repeated failures keep the time of the
     /// first.
     pub(crate) fn failed(&self, error: &str) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let (_, latest) = state.failure.get_or_insert_with(|| (Instant::now(), String::new()));
         error.clone_into(latest);
     }
 
     /// Whether the server has responded, even with an error, since the last call.
     pub(crate) fn take_has_response(&self) -> bool {
-        std::mem::take(&mut lock(&self.0).has_response)
+        std::mem::take(&mut self.0.lock().has_response)
     }
 
     /// Wraps the watch's client so that its responses update this tracker. That is needed because
@@ -156,7 +157,7 @@ impl Tracker {
         let kind = Kind::of(request.method(), request.uri());
         let response = client.send(request).await?;
 
-        lock(&self.0).has_response = true;
+        self.0.lock().has_response = true;
         if response.status().is_success() {
             self.succeeded(kind);
         }
@@ -166,7 +167,7 @@ impl Tracker {
     /// Records a successful request. The first list clears a recorded failure; later, only an accepted watch request
     /// does, since a list alone does not keep the cache current.
     fn succeeded(&self, kind: Kind) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         // A watch begins with a list, so that is its first successful request.
         let previous_resource = state.resource.replace(kind.resource);
         let is_first_list = previous_resource.is_none();
@@ -174,8 +175,4 @@ impl Tracker {
             state.failure = None;
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -19,7 +19,6 @@ const MAX_SKEW_SECONDS: i64 = 60;
 
 /// Which objects [`list`] returns.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Query<'a> {
     All,
     Labels(&'a str),

@@ -29,15 +29,12 @@ pub mod pools;
 mod rate_limit;
 mod relist;
 pub mod requests;
-#[doc(hidden)]
 pub mod saved;
 pub mod secrets;
 pub mod service_labels;
 pub mod services;
 pub mod store;
-#[doc(hidden)]
 pub mod survey;
-#[doc(hidden)]
 pub mod uninstall;
 mod write_conflict;
 
@@ -45,5 +42,4 @@ pub use campaign::Action;
 pub use elector::{Elector, Fence, Participation};
 pub use kube::Client;
 use kube_vip_base::{CowMap, Symbol};
-#[doc(hidden)]
 pub use kube_vip_types::Installation;

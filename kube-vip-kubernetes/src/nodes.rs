@@ -22,7 +22,6 @@ use crate::{Symbol, annotation};
 pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The label of nodes that load balancers are to leave out.
-#[doc(hidden)]
 pub const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The taint of a node that has been shut down. It counts with any effect.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http::{Method, Request, Response, StatusCode, Uri};
+use parking_lot::{Mutex, MutexGuard};
 use tower::{Layer, Service};
 
 /// A kind of request.
@@ -34,7 +35,7 @@ impl Requests {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Kind, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use blake2::{Blake2s256, Digest as _};
+use parking_lot::Mutex;
 
 use crate::cluster::NodeId;
 use crate::messaging::{Directory, Messenger, Receiver};
@@ -133,7 +134,7 @@ impl Mesh {
     /// Keeps one RPC client for each of `remotes`, and drops all others. A peer whose name or addresses have changed
     /// gets a new client.
     fn update_clients(&self, remotes: BTreeMap<NodeId, Remote>) {
-        let mut peers = self.inner.peers();
+        let mut peers = self.inner.peers.lock();
         peers.retain(|node, (remote, _)| remotes.get(node) == Some(remote));
 
         for (node, remote) in remotes {
@@ -160,10 +161,6 @@ impl Inner {
         let own = self.hello();
         Client::new(addresses, Some(node), &self.protection, move || own.clone())
     }
-
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Remote, Arc<Client>)>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The mesh's peers, as message recipients.
@@ -171,12 +168,12 @@ struct MeshDirectory(Arc<Inner>);
 
 impl Directory for MeshDirectory {
     fn hosts(&self) -> BTreeMap<NodeId, String> {
-        let peers = self.0.peers();
+        let peers = self.0.peers.lock();
         peers.iter().map(|(node, (host, _))| (*node, host.name.clone())).collect()
     }
 
     fn client(&self, host: NodeId) -> Option<Arc<Client>> {
-        self.0.peers().get(&host).map(|(_, client)| Arc::clone(client))
+        self.0.peers.lock().get(&host).map(|(_, client)| Arc::clone(client))
     }
 }
 
@@ -195,7 +192,7 @@ impl Handler for Inner {
     }
 
     fn knows(&self, address: IpAddr) -> bool {
-        let peers = self.peers();
+        let peers = self.peers.lock();
         let mut known = peers.values().flat_map(|(host, _)| &host.addresses);
         known.any(|known| known.ip() == address)
     }
@@ -208,7 +205,7 @@ impl Handler for Inner {
     /// Handles an application message, as opposed to a quorum RPC, by passing it to the mesh's receiver.
     fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
         // A host may have been taken off the list since it connected.
-        if !self.peers().contains_key(&peer.node) {
+        if !self.peers.lock().contains_key(&peer.node) {
             return Box::pin(async { None });
         }
         self.receiver.receive(&peer.name, body)

@@ -33,7 +33,6 @@ pub struct Installation {
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum InstallationError {
     #[error(
         "expected up to {MAX_NAME_LENGTH} lowercase letters and digits, with dashes between them"

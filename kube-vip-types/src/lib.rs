@@ -7,17 +7,14 @@
 
 pub mod dhcp;
 pub mod etcd;
-#[doc(hidden)]
 pub mod format;
 mod installation;
 pub mod lease;
 pub mod pods;
-#[doc(hidden)]
 pub mod pools;
 pub mod quorum;
 pub mod service_labels;
 pub mod services;
 pub mod store;
 
-#[doc(hidden)]
 pub use installation::{Installation, InstallationError};

@@ -10,14 +10,11 @@ pub const DHCP_STORE: &str = "kube-vip-dhcp";
 pub const EGRESS_STORE: &str = "kube-vip-egress";
 
 /// The object that records the cluster's other load balancers.
-#[doc(hidden)]
 pub const BALANCERS_STORE: &str = "kube-vip-balancers";
 
 /// The objects that every agent for Services may write, each with what it records.
-#[doc(hidden)]
 pub const SERVICE_STORES: &[(&str, &str)] =
     &[("kube-vip-forwards", "forwarded ports"), (BALANCERS_STORE, "other load balancers")];
 
 /// The object that records the last valid address pools.
-#[doc(hidden)]
 pub const POOLS_STORE: &str = "kube-vip-pools";

@@ -65,7 +65,6 @@ impl Gateway {
     ///
     /// Returns the first one that is online and has one of the `preferred` addresses, or any address if that list is
     /// empty. If the search ends without such a gateway, returns the best of the others.
-    #[doc(hidden)]
     pub async fn find_preferring(
         client: IpAddr,
         interface: Interface,
@@ -235,7 +234,6 @@ impl Gateway {
     }
 
     /// Whether the gateway confirms that it does not forward a port to `target`. It cannot be asked that for IPv6.
-    #[doc(hidden)]
     pub async fn is_closed(&self, port: Port, target: IpAddr) -> Result<bool, Error> {
         if target.is_ipv6() {
             return Ok(false);
@@ -249,7 +247,6 @@ impl Gateway {
     /// Stops forwarding a port, given only its number and protocol. Use this for a port that another agent may have
     /// opened, and [`Self::remove`] for one that this agent has. Succeeds if the port is closed afterwards, even if it
     /// was not open.
-    #[doc(hidden)]
     pub async fn close(&self, port: Port) -> Result<(), Error> {
         let result = if self.client.is_ipv6() {
             self.close_pinhole(port).await

@@ -71,7 +71,6 @@ pub enum State {
 /// What another process needs to continue as this router. Agents of different versions exchange it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Position {
     Backup { master: Option<IpAddr>, master_down_at: Duration, outranks_since: Option<Duration> },
     Master { since: Duration, advertised_at: Duration, interval: Duration },

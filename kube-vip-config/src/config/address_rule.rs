@@ -59,7 +59,6 @@ impl NodeRule {
     }
 }
 
-#[doc(hidden)]
 impl Config {
     /// The routes that an address's rule prescribes for this node. `None` if no rule does, so that the address is
     /// announced in the default way.

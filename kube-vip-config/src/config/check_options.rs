@@ -9,7 +9,6 @@ use super::vrrp::Command;
 use super::{ProxyProtocol, Trust};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub struct CheckOptions {
     /// Replaces the period while the backend is down.
     pub down_period: Option<Duration>,
@@ -28,7 +27,6 @@ pub struct CheckOptions {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub enum Test {
     /// Refines an HTTP probe.
     Http(HttpTest),
@@ -51,7 +49,6 @@ pub enum Test {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub struct HttpTest {
     pub method: Option<String>,
     /// `Name: value` lines.

@@ -3,18 +3,17 @@
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 /// One value of each type. An absent value stands for the type's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FeatureData(BTreeMap<TypeId, Arc<dyn FeatureValue>>);
 
-pub trait FeatureValue: Any + Debug + Send + Sync + RefUnwindSafe {
+pub trait FeatureValue: Any + Debug + Send + Sync {
     fn equals(&self, other: &dyn Any) -> bool;
 }
 
-impl<T: Any + Debug + Eq + Send + Sync + RefUnwindSafe> FeatureValue for T {
+impl<T: Any + Debug + Eq + Send + Sync> FeatureValue for T {
     fn equals(&self, other: &dyn Any) -> bool {
         other.downcast_ref() == Some(self)
     }

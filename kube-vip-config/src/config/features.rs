@@ -14,7 +14,6 @@ use super::{AddressRule, FeatureData, HostOptions, PreferredNode, TunnelKey};
 pub const DISCARD_PORT: u16 = 9;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FeatureOptions {
     /// By VIP.
     pub tunnels: BTreeMap<IpAddr, TunnelOptions>,
@@ -38,7 +37,6 @@ pub struct FeatureOptions {
 
 /// The optional fields of a [`Tunnel`](super::Tunnel).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TunnelOptions {
     pub preshared_key: Option<TunnelKey>,
     /// Seconds between keepalives; never zero.

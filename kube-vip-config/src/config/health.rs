@@ -37,14 +37,12 @@ impl HealthCheck {
         options: None,
     };
 
-    #[doc(hidden)]
     pub fn test(&self) -> Option<&Test> {
         self.options.as_ref()?.test.as_ref()
     }
 
     /// The TLS server name, without any port: the Host header of an HTTP probe, or the `server_name` option of a TCP
     /// probe. `None` if that is not configured.
-    #[doc(hidden)]
     pub fn server_name(&self) -> Option<&str> {
         let host = match &self.probe {
             Probe::Http(http) => http.host.as_deref()?,

@@ -207,7 +207,6 @@ impl Config {
     }
 
     /// Another host, by id.
-    #[doc(hidden)]
     pub fn remote_peer(&self, id: &str) -> Option<&Peer> {
         // In Kubernetes there may be thousands of peers, and they are sorted by id, so try a binary search first. The
         // peers of a configuration file can be in any order, so a miss must be confirmed by a linear search.
@@ -218,13 +217,11 @@ impl Config {
         }
     }
 
-    #[doc(hidden)]
     pub fn may_have_agent(&self, node: &str) -> bool {
         !self.features.agentless_nodes.contains(node)
     }
 
     /// The other hosts that may run an agent: all remote peers, except the nodes that are known to run none.
-    #[doc(hidden)]
     pub fn probed_peers(&self) -> impl Iterator<Item = &Peer> + Clone {
         // Fast path for agentless nodes, of which there may be thousands. In Kubernetes, both lists are sorted by name,
         // so such a peer is the next item of `agentless_nodes`, and needs no set lookup.

@@ -11,7 +11,6 @@ use super::vrrp::{Command, Group};
 use super::{Config, HealthCheck, LoadBalancer, ProxyOptions, Test};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HostOptions {
     /// By load balancer; most have none.
     pub balancers: BTreeMap<Arc<str>, BalancerOptions>,
@@ -27,7 +26,6 @@ pub struct HostOptions {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BalancerOptions {
     /// The TCP proxy serves the VIPs too, and the kernel balances nothing.
     pub is_proxied: bool,
@@ -53,7 +51,6 @@ pub struct BalancerOptions {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BackendOptions {
     /// Set for a backup; the lowest is used first.
     pub backup_rank: Option<usize>,
@@ -68,7 +65,6 @@ pub struct BackendOptions {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NamedBackend {
     pub name: String,
     pub port: u16,
@@ -78,7 +74,6 @@ pub struct NamedBackend {
 
 /// How the TCP proxy chooses a backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Algorithm {
     #[default]
     RoundRobin,
@@ -98,7 +93,6 @@ pub enum ProxyProtocol {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GroupOptions {
     /// Groups with the same name have the same master.
     pub sync_group: Option<String>,
@@ -109,7 +103,6 @@ pub struct GroupOptions {
 
 /// A route that exists while this host holds a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct VipRoute {
     pub vip: IpAddr,
     pub destination: IpNet,
@@ -142,7 +135,6 @@ impl BalancerOptions {
     }
 }
 
-#[doc(hidden)]
 impl Config {
     pub fn options_of(&self, balancer: &str) -> &BalancerOptions {
         static NONE: LazyLock<BalancerOptions> = LazyLock::new(BalancerOptions::default);

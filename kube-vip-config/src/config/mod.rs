@@ -25,25 +25,20 @@ mod vip;
 pub mod vrrp;
 mod wireguard;
 
-#[doc(hidden)]
 pub use address_rule::{AddressRule, NodeRule, PreferredNode, Route};
 pub use balancer::{
     AllDown, Forwarding, HttpBackend, HttpBalancer, LoadBalancer, NatSource, NoBackend,
     TransportAddr,
 };
-#[doc(hidden)]
 pub use check_options::{CheckOptions, HttpTest, Pattern, Step, Test};
 pub use dataplane::{LocalClients, Mirror, MssClamp, ReplyDevices, XdpMode};
 pub use egress::{Egress, EgressService, EgressSettings};
 pub use election::{Election, Quorum, SecretSource};
 pub use error::{ConfigError, Problem};
-#[doc(hidden)]
 pub use feature_data::{FeatureData, FeatureValue};
-#[doc(hidden)]
 pub use features::{DISCARD_PORT, FeatureOptions, TunnelOptions};
 pub use health::{HealthCheck, HttpProbe, Probe, Trust};
 pub use host::{Config, Peer};
-#[doc(hidden)]
 pub use host_options::{
     Algorithm, BackendOptions, BalancerOptions, GroupOptions, HostOptions, NamedBackend,
     ProxyProtocol, VipRoute,
@@ -57,7 +52,6 @@ pub use network::{
     DhcpBinding, DhcpBindings, DhcpClient, LinkGroups, Macvlan, Network, Upnp, Vlan,
 };
 pub use notices::NoticeKind;
-#[doc(hidden)]
 pub use proxy::{LogFormat, ProxyOptions, Timeouts};
 pub use reach::{Reach, Reaches};
 pub use routing::{

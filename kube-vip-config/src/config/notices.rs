@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use super::Config;
 
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum NoticeKind {
     UnresolvedBackend,
     UnknownNode,
@@ -16,7 +14,6 @@ pub enum NoticeKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct KindsByNotice(BTreeMap<String, NoticeKind>);
 
-#[doc(hidden)]
 impl Config {
     /// Adds a warning about the configuration, and records its kind for [`Self::kind_of_notice`].
     pub fn add_notice(&mut self, kind: NoticeKind, text: String) {

@@ -5,7 +5,6 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ProxyOptions {
     /// Each HTTP request gets its own backend.
     pub is_http: bool,
@@ -25,7 +24,6 @@ pub struct ProxyOptions {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Timeouts {
     pub connect: Option<Duration>,
     pub queue: Option<Duration>,
@@ -39,7 +37,6 @@ pub struct Timeouts {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum LogFormat {
     Text,
     Json,

@@ -9,7 +9,6 @@ use kube_vip_base::CowMap;
 use super::{Config, FeatureOptions, Route};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reach {
     /// The other interfaces on which its owner answers.
     pub interfaces: Vec<String>,

@@ -62,7 +62,6 @@ impl Service {
     }
 
     /// Whether this Service is left to another load balancer implementation, or may be once a pending check has ended.
-    #[doc(hidden)]
     pub fn is_left(&self) -> bool {
         const REASONS: [&str; 3] =
             ["LeftToOtherBalancer", "OtherBalancerStopped", "AddressPending"];

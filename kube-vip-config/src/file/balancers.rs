@@ -319,7 +319,6 @@ fn load_balancer(
     let affinity_timeout = affinity_timeout(entry);
 
     let health_check = health::read(entry, protocol);
-    let all_down = all_down(entry, health_check.as_ref(), options.closes_failed);
     let no_backend = no_backend(entry);
 
     let method = forwarding::method(entry);
@@ -327,6 +326,11 @@ fn load_balancer(
     let forwarding = if options.is_proxied { Forwarding::Bypass } else { method };
     let nat_source = forwarding::source(entry, defaults.has_nat_ports);
     let backends = backends::read(entry, port, defaults.vips, options);
+    let mut backend_options =
+        options.backends.values().chain(options.names.iter().map(|named| &named.options));
+    let has_backend_check = backend_options.any(|backend| backend.check.is_some());
+    let all_down =
+        all_down(entry, health_check.as_ref(), has_backend_check || options.closes_failed);
 
     let name = entry.printable_name("name");
     let protocol = protocol?;
@@ -480,10 +484,10 @@ fn kind(entry: &Section<'_>) -> Kind {
 pub(super) fn all_down(
     entry: &Section<'_>,
     check: Option<&HealthCheck>,
-    closes_failed: bool,
+    refuses_anyway: bool,
 ) -> AllDown {
     let is_written = check.is_some() && entry.has("healthCheck");
-    let default = if is_written || closes_failed { AllDown::Refuse } else { AllDown::Keep };
+    let default = if is_written || refuses_anyway { AllDown::Refuse } else { AllDown::Keep };
     entry
         .choice("allDown", &[("keep", AllDown::Keep), ("refuse", AllDown::Refuse)])
         .unwrap_or(default)

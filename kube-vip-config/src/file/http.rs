@@ -34,8 +34,8 @@ pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpB
 
     let bind_to_vip = entry.boolean("bindToVip").unwrap_or(false);
     let health_check = health::read(entry, Some(Protocol::Tcp));
-    let closes_failed = false;
-    let all_down = all_down(entry, health_check.as_ref(), closes_failed);
+    let refuses_anyway = false;
+    let all_down = all_down(entry, health_check.as_ref(), refuses_anyway);
     let backends = backends(entry, defaults);
     let has_https_backend = backends.iter().any(|backend| backend.tls);
     let trust = trust(entry, has_https_backend);

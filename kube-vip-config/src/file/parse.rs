@@ -3,7 +3,7 @@
 use super::{Overrides, top_level};
 use crate::config::{Config, ConfigError};
 use crate::text::MAX_FILE_BYTES;
-use crate::text::encoding::{self, DecodeError};
+use crate::text::decode;
 
 impl Config {
     /// Parses and validates a file, reporting all errors. `source` names the file in messages; `host` is the default
@@ -28,11 +28,8 @@ impl Config {
             let message = format!("the file is larger than {} MiB", MAX_FILE_BYTES >> 20);
             return Err(ConfigError::whole(source, None, message));
         }
-        match encoding::text(bytes) {
-            Ok(text) => top_level::read(&text, source, host, given),
-            Err(DecodeError { line, message }) => {
-                Err(ConfigError::whole(source, Some(line), message))
-            }
-        }
+        let text = decode(bytes)
+            .map_err(|error| ConfigError::whole(source, Some(error.line), error.to_string()))?;
+        top_level::read(&text, source, host, given)
     }
 }

@@ -64,6 +64,10 @@ fn only_a_written_health_check_refuses_clients_when_all_backends_fail() {
         );
         assert_eq!(good(&text).load_balancers[0].all_down, expected, "{keys}");
     }
+
+    let text = "{singleNode: true, interface: eth0, vip: 10.0.0.9, loadBalancers: \
+                [{port: 80, backends: [{address: 10.0.0.1, healthCheck: {type: tcp}}]}]}";
+    assert_eq!(good(text).load_balancers[0].all_down, Refuse, "a backend's own check");
 }
 
 #[test]
@@ -568,7 +572,7 @@ fn a_table_smaller_than_its_backends_is_refused() {
 #[test]
 fn invalid_encoding_is_refused_with_its_line() {
     let error = Config::parse_bytes(b"vip: 10.0.0.1\nid: \xff\n", "f", "host").unwrap_err();
-    assert_eq!(error.to_string(), "f, line 2: byte 0xff is not UTF-8 text; save the file as UTF-8");
+    assert_eq!(error.to_string(), "f, line 2: not UTF-8 text; save the file as UTF-8");
     let huge = vec![b' '; MAX_FILE_BYTES + 1];
     let error = Config::parse_bytes(&huge, "f", "host").unwrap_err();
     assert_eq!(error.to_string(), "f: the file is larger than 16 MiB");

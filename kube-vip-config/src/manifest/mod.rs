@@ -13,10 +13,8 @@ mod rbac;
 mod yaml;
 
 pub use daemonset::daemonset;
-#[doc(hidden)]
 pub use host_files::{kubeconfig_files, mount_host_paths};
 pub use image::{DEFAULT_IMAGE, image};
-#[doc(hidden)]
 pub use install::{install, install_narrow};
 pub use passwords::{passwords, with_secret};
 pub use pod::{Options, pod};

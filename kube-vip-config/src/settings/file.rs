@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use super::resolve::{Origin, Problem};
 use super::setting::{Empty, Kind, Setting};
 use super::table::{self, NameKind, OLD, ObsoleteSetting};
-use crate::text::encoding::{self, DecodeError};
+use crate::text::decode;
 use crate::text::yaml::{self, Entry, Node, Value};
 use crate::text::{MAX_FILE_BYTES, nearest, quote, read_file, words};
 
@@ -47,10 +47,10 @@ impl File {
             return Self::with_error(file_name, "file too large");
         }
 
-        match encoding::text(&bytes) {
+        match decode(&bytes) {
             Ok(text) => Self::parse(&file_name, &text),
-            Err(DecodeError { line, message }) => {
-                Self::with_error(format!("{file_name}, line {line}"), &message)
+            Err(error) => {
+                Self::with_error(format!("{file_name}, line {}", error.line), &error.to_string())
             }
         }
     }

@@ -6,7 +6,6 @@ use super::{Origin, Settings};
 
 /// What happens to the Services of another load balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Takeover {
     /// They stay with it, even after it has stopped.
     Never,

@@ -65,7 +65,6 @@ pub struct Manager {
     pub prometheus_details: bool,
     /// Port that serves only the health endpoints.
     pub health_check_port: Option<u16>,
-    #[doc(hidden)]
     pub preferred_node: Option<PreferredNode>,
     /// `None` without `cp_enable`.
     pub control_plane: Option<ControlPlane>,

@@ -8,7 +8,6 @@ use super::{Origin, Settings, Takeover, Words, resolve};
 
 /// Further settings of `kube-vip manager`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ManagerOptions {
     /// How long an owner may be silent if a failover would end connections.
     pub failover_delay: Duration,
@@ -16,7 +15,6 @@ pub struct ManagerOptions {
     pub keeps_pinned_programs: bool,
     /// Pods are balanced at their sockets even where a service proxy runs.
     pub redirects_pods: bool,
-    #[doc(hidden)]
     pub installation: Installation,
     pub takeover: Takeover,
     pub datapath: Datapath,
@@ -26,7 +24,6 @@ pub struct ManagerOptions {
 
 /// Who translates a VIP to the address of a local backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Datapath {
     /// Netfilter where the host's firewall needs that, and otherwise the eBPF programs.
     #[default]

@@ -1,6 +1,6 @@
 //! Helpers for decoding, parsing and quoting user input.
 
-pub(crate) mod encoding;
+mod encoding;
 pub(crate) mod hosts;
 mod input;
 mod nearest;

@@ -82,7 +82,6 @@ fn milliseconds_per(unit: &str) -> Option<f64> {
 }
 
 /// Joins the first `limit` items with commas, and counts the others.
-#[doc(hidden)]
 pub fn abridge(items: &[impl ToString], limit: usize) -> String {
     let shown = Vec::from_iter(items.iter().take(limit).map(ToString::to_string)).join(", ");
     match items.len().saturating_sub(limit) {

@@ -8,7 +8,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ipnet::IpNet;
@@ -43,7 +43,6 @@ const FIELDS: [&str; 10] = [
     "hostPorts",
 ];
 
-#[doc(hidden)]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Secret {
     pub tunnels: Vec<Tunnel>,
@@ -62,7 +61,6 @@ pub fn parse(bytes: &[u8], reserved: &[(IpNet, String)]) -> (Vec<Tunnel>, Vec<St
 
 /// Parses the YAML in the WireGuard Secret into tunnels, with their options, errors and warnings. An invalid tunnel is
 /// skipped. `reserved` lists the networks that a VIP must not overlap, each with a description.
-#[doc(hidden)]
 pub fn parse_secret(bytes: &[u8], reserved: &[(IpNet, String)]) -> Secret {
     let mut secret = Secret::default();
     let entries = match parse_tunnel_entries(bytes) {
@@ -130,7 +128,7 @@ fn unknown_field_warning(tunnel: &Entry) -> Option<String> {
 /// Parses the Secret's YAML into its top-level entries, one for each tunnel. Fails if there are too many, or if none
 /// has a map of fields.
 fn parse_tunnel_entries(bytes: &[u8]) -> Result<Vec<Entry>> {
-    let text = decode(bytes).context("invalid text encoding; use UTF-8")?;
+    let text = decode(bytes)?;
     let root = yaml::parse(&text).map_err(|error| anyhow!(syntax_error(&text, error.line)))?;
 
     let has_fields = |entry: &Entry| matches!(entry.value.value, Value::Map(_));

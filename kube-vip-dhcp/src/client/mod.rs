@@ -175,7 +175,6 @@ impl Client {
 
     /// Makes the client renew its lease by the time `at`, if it can renew now. RFC 2131 §4.4.5 allows renewing before
     /// the timer T1.
-    #[doc(hidden)]
     pub fn renew_by(&mut self, at: Duration) {
         if self.can_renew() {
             self.next_packet_at = self.next_packet_at.min(at);
@@ -184,14 +183,12 @@ impl Client {
 
     /// Whether [`Self::renew_by`] may bring the next message forward: the client is bound, or its first few renewal
     /// messages have gone unanswered and it now waits longer between them.
-    #[doc(hidden)]
     pub fn can_renew(&self) -> bool {
         let is_server_silent = self.is_extending() && self.packets_sent >= PACKETS_PER_ATTEMPT;
         self.state == State::Bound || is_server_silent
     }
 
     /// Whether the client uses a lease that the server did not extend when it was first asked to.
-    #[doc(hidden)]
     pub fn is_unconfirmed(&self) -> bool {
         if self.lease.is_none() {
             return false;
@@ -210,7 +207,6 @@ impl Client {
     }
 
     /// Describes why the attempts to extend the lease have failed so far; `None` unless they have.
-    #[doc(hidden)]
     pub fn renewal_failure(&self) -> Option<&'static str> {
         if self.server_has_lost_lease {
             return Some(

@@ -1,14 +1,15 @@
 //! Creates API clients from the current server address and credentials.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use http::header::{HeaderValue, USER_AGENT};
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::{Client, Config};
 use kube_vip_types::Installation;
+use parking_lot::Mutex;
 use tracing::info;
 
 use super::certificate::is_certificate_version_error;
@@ -53,7 +54,6 @@ impl Access {
 
     /// Loads a fixed client configuration as kubectl does with `--kubeconfig` and `--context`. Without them, it uses
     /// the default kubeconfig and its current context.
-    #[doc(hidden)]
     pub async fn like_kubectl(
         kubeconfig: Option<&str>,
         context: Option<String>,
@@ -70,13 +70,11 @@ impl Access {
     }
 
     /// Acts under an installation's name.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_installation(self, installation: Installation) -> Self {
         Self { installation, ..self }
     }
 
-    #[doc(hidden)]
     pub fn installation(&self) -> &Installation {
         &self.installation
     }
@@ -96,13 +94,13 @@ impl Access {
 
     /// Why this host cannot take part in the election for the Lease `NAMESPACE/NAME`, as "cause; remedy".
     pub fn lease_error(&self, lease: &str) -> Option<String> {
-        self.lease_errors.lock().unwrap_or_else(PoisonError::into_inner).get(lease).cloned()
+        self.lease_errors.lock().get(lease).cloned()
     }
 
     /// Records why this host cannot take part in the election for `lease` (`NAMESPACE/NAME`).
     /// `None` clears the error.
     pub(crate) fn set_lease_error(&self, lease: String, error: Option<String>) {
-        let mut errors = self.lease_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut errors = self.lease_errors.lock();
         match error {
             Some(error) => errors.insert(lease, error),
             None => errors.remove(&lease),
@@ -113,7 +111,7 @@ impl Access {
     /// [`Self::like_kubectl`], it returns that fixed configuration instead. Sends no API request.
     pub async fn look(&self) -> Result<Config, ConnectError> {
         if let Some(config) = &self.fixed_config {
-            return Ok(config.lock().unwrap_or_else(PoisonError::into_inner).clone());
+            return Ok(config.lock().clone());
         }
 
         // Despite its name, `connect` only loads the configuration.
@@ -121,7 +119,7 @@ impl Access {
         self.set_field_manager(&mut config);
 
         let url = Some(config.cluster_url.to_string());
-        let mut server_url = self.server_url.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut server_url = self.server_url.lock();
         if *server_url != url {
             info!(url = %config.cluster_url, "using API server");
             *server_url = url;
@@ -191,7 +189,7 @@ impl Access {
 
     /// The API server URL from the last loaded configuration.
     pub fn server(&self) -> Option<String> {
-        self.server_url.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.server_url.lock().clone()
     }
 
     /// Which watches are interrupted.

@@ -21,14 +21,12 @@ pub(crate) const MANAGER: &str = "kube-vip";
 
 pub use access::Access;
 pub(crate) use access::LazyClient;
-#[doc(hidden)]
 pub use certificate::is_ca_certificate_error;
 pub use connect::{ConnectError, connect, own_namespace};
 pub(crate) use fallback_credentials::NotConfigured;
 pub use kubeconfig::{
     ClientOptions, CredentialSources, Credentials, KubeContext, NoCredentials, Server,
 };
-#[doc(hidden)]
 pub use readiness::Readiness;
 pub(crate) use response_limit::ResponseTooLarge;
 

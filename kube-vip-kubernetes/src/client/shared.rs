@@ -1,10 +1,11 @@
 //! Lets clients share a connection. A TLS handshake for each watch and writer of each agent can overload an API server.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::{fmt, fs};
 
 use http::Uri;
 use kube::Config;
+use parking_lot::Mutex;
 
 use super::transport::Slot;
 
@@ -49,7 +50,7 @@ impl SharedSlot {
     pub(super) fn join(&self, config: &Config) -> Arc<Slot> {
         let identity = Identity::new(config);
 
-        let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.0.lock();
         // Each client holds one strong reference to its slot.
         let slot = if let Some((newest_identity, newest_slot)) = newest.take()
             && newest_identity == identity

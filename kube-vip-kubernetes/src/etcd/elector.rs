@@ -1,6 +1,5 @@
 //! Runs the election state machine against etcd.
 
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,8 +39,8 @@ struct EtcdProtocol {
 pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) -> Elector {
     Elector::start(|controls, state| async move {
         let Settings { election, name, timing } = settings;
-        // The standard hasher has random keys, so this is a random number. It seeds the etcd lease IDs.
-        let seed = RandomState::new().build_hasher().finish();
+        // It seeds the etcd lease IDs.
+        let seed = fastrand::u64(..);
         let protocol = EtcdProtocol {
             candidate: Candidate::new(name.clone(), timing, seed),
             timing,

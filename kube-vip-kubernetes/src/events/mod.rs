@@ -5,7 +5,7 @@
 mod queue;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -85,7 +86,7 @@ struct Sender(Arc<SharedQueue>);
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        self.0.queue().close();
+        self.0.queue.lock().close();
         self.0.notify.notify_one();
     }
 }
@@ -99,10 +100,6 @@ struct SharedQueue {
 }
 
 impl SharedQueue {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits for a new event, for shutdown, or until the `deadline` if there is one.
     async fn wait_for_change(&self, deadline: Option<Instant>) {
         tokio::select! {
@@ -131,7 +128,7 @@ impl Events {
     /// but the latest is always kept.
     pub fn tell(&self, event: Event) -> bool {
         let Sender(shared) = &self.sender;
-        let was_queued = shared.queue().push(event, Instant::now());
+        let was_queued = shared.queue.lock().push(event, Instant::now());
         shared.notify.notify_one();
         was_queued
     }
@@ -188,7 +185,7 @@ impl Writer {
     /// which RBAC has recently denied a write.
     async fn run(mut self, shared: Arc<SharedQueue>) {
         loop {
-            let next = shared.queue().next(Instant::now());
+            let next = shared.queue.lock().next(Instant::now());
             match next {
                 Next::Event(event) if self.was_recently_denied(event.namespace()) => {}
                 Next::Event(event) => self.write_with_retries(&event).await,

@@ -41,7 +41,6 @@ fn hash(seed: u64, text: &str) -> u64 {
 
 /// The sender's relation to a Lease. The numbers are those of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ClaimKind {
     /// It is checking whether it may take the Lease.
     Intent = 1,
@@ -94,7 +93,6 @@ pub struct Claim {
 
 /// What an agent sends to all others. Each claim stands alone, so a message may be split.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Message {
     /// The sender's API server answers, and it is eligible for some Lease.
     pub has_api: bool,

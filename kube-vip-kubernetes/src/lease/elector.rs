@@ -1,7 +1,6 @@
 //! Runs the Lease election state machine against the API server.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -360,7 +359,7 @@ impl LeaseProtocol {
         } = settings.clone();
         let owner = service.map(|(name, uid)| service_reference(&name, &uid));
 
-        let seed = RandomState::new().build_hasher().finish();
+        let seed = fastrand::u64(..);
         let changes = Box::pin(watch_lease(&settings).fuse());
         let mut candidate = Candidate::new(name, timing, fenced, seed);
         // A host that competes for `many` Leases shares one watch among them.

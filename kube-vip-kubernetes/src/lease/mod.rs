@@ -23,28 +23,22 @@ mod succession;
 mod tests;
 mod timing;
 
-#[doc(hidden)]
 pub use api::annotate;
 pub use api::client;
 pub use candidate::{
     Action, Answer, Candidate, Event, Now, ObservedLease, Request, Standing, Term,
 };
-#[doc(hidden)]
 pub use claim::{Claim, ClaimKind, LeaseId, Message};
 pub use control_plane::{control_plane_annotation, control_planes};
 pub use creator::stranger;
-#[doc(hidden)]
 pub use elector::stand_in_group;
 pub use elector::{Settings, stand, stand_observed};
-#[doc(hidden)]
 pub use group::{CheckRequest, Group, Liveness, Responder, Rule};
 pub use kube_vip_types::lease::{LeaseName, NameError};
 pub use record::Record;
 pub use shards::{ShardChecker, ShardCount, Shards, index_of};
-#[doc(hidden)]
 pub use shared_group::SharedGroup;
 pub use shared_watch::SharedWatch;
 pub use snapshot::{Observer, Snapshot};
-#[doc(hidden)]
 pub use succession::Succession;
 pub use timing::{Timing, TimingError};

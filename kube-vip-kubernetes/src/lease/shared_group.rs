@@ -1,8 +1,9 @@
 //! Shares a [`Group`] between the elections of all Leases and the task that does its I/O.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{Group, LeaseId};
@@ -33,7 +34,7 @@ impl SharedGroup {
     /// Runs `access` on the locked group. Then wakes the elections whose Leases it has affected,
     /// and the group's I/O task if that has new or earlier work.
     pub fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
-        let State { group, elections } = &mut *self.lock();
+        let State { group, elections } = &mut *self.0.state.lock();
         let previous_io_deadline = group.wake();
         let result = access(group);
 
@@ -60,12 +61,8 @@ impl SharedGroup {
     /// Registers the election of a Lease, replacing one that is still stopping.
     pub(super) fn join(&self, lease: LeaseId) -> Membership {
         let changed = Arc::new(Notify::new());
-        self.lock().elections.insert(lease, Arc::clone(&changed));
+        self.0.state.lock().elections.insert(lease, Arc::clone(&changed));
         Membership { shared: self.clone(), lease, changed }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -83,7 +80,7 @@ impl Membership {
     /// If a newer election for the same Lease has replaced this one, `access` gets an empty group instead. The old
     /// election can then only finish its release.
     pub(super) fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
-        let is_current = self.is_current(&self.shared.lock());
+        let is_current = self.is_current(&self.shared.0.state.lock());
         if is_current { self.shared.with(access) } else { access(&mut Group::new(String::new())) }
     }
 
@@ -106,7 +103,7 @@ impl Drop for Membership {
     /// Removes this election from the group, unless a newer election for the same Lease has
     /// replaced it.
     fn drop(&mut self) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.0.state.lock();
         if self.is_current(&state) {
             state.elections.remove(&self.lease);
             state.group.leave(self.lease);

@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{Stream, unfold};
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, ResourceExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 
@@ -89,14 +90,14 @@ impl SharedWatch {
 
     /// Whether the watch delivers the Lease's current state, so that a subscriber need not read it.
     pub(super) fn delivers(&self, lease: &LeaseName) -> bool {
-        let all = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.namespaces.lock();
         let namespace = all.get(&lease.namespace).and_then(Weak::upgrade);
         namespace.is_some_and(|namespace| namespace.subscriptions.delivers(&lease.name))
     }
 
     /// The watch of a namespace, which is started unless it is running.
     fn namespace(&self, server: &Access, name: &str) -> Arc<Namespace> {
-        let mut all = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.namespaces.lock();
         if let Some(known) = all.get(name).and_then(Weak::upgrade) {
             return known;
         }
@@ -136,7 +137,7 @@ async fn listen(server: Access, namespace: String, subscriptions: Subscriptions)
 
 impl Subscriptions {
     fn lock(&self) -> MutexGuard<'_, Leases> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Subscribes to the Lease `name`. If its state is known already, the receiver yields that

@@ -15,6 +15,5 @@ mod state;
 pub use api::{ANNOTATION, RegistryApi};
 pub use claimer::{Api, ApiError, Claimer, Legacy, Outcome};
 pub use registry::REGISTRY;
-#[doc(hidden)]
 pub use registry::{claims, claims_of_others};
 pub use state::{Kernel, Ownership, Shared};

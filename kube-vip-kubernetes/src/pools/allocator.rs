@@ -83,7 +83,6 @@ pub struct Allocator {
     obstacles: Obstacles,
 }
 
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Obstacles {
     pools: PolicyWatch,
@@ -135,7 +134,6 @@ impl Allocator {
     }
 
     /// Spawns the allocator's task like [`Self::start`], but reads the address pools from an existing watch.
-    #[doc(hidden)]
     pub fn with_policy(client: Client, settings: Settings, pools: PolicyWatch) -> Self {
         // Without a scope, no Service is left to another load balancer.
         let scope = None;
@@ -145,7 +143,6 @@ impl Allocator {
     /// Spawns the task that competes for the allocator Lease and allocates from `pools`. In a
     /// cluster with other load balancers, `scope` selects the Services to serve and the Lease to
     /// use.
-    #[doc(hidden)]
     pub fn within(
         client: Client,
         settings: Settings,
@@ -169,7 +166,6 @@ impl Allocator {
     }
 
     /// Returns a handle through which callers can ask why a Service gets no address.
-    #[doc(hidden)]
     pub fn obstacles(&self) -> Obstacles {
         self.obstacles.clone()
     }

@@ -1,8 +1,9 @@
 //! A user-space fence that stops the allocator from writing after its term has expired.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::Fence;
 use crate::lease::Term;
@@ -23,11 +24,7 @@ impl AllocatorFence {
     /// Whether an operation that takes `length` would finish before the term `epoch` expires.
     pub(super) fn has_time(&self, epoch: u64, length: Duration) -> bool {
         let end = (self.clock)() + length;
-        self.lock().is_some_and(|term| term.epoch == epoch && end < term.until)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Term>> {
-        self.term.lock().unwrap_or_else(PoisonError::into_inner)
+        self.term.lock().is_some_and(|term| term.epoch == epoch && end < term.until)
     }
 }
 
@@ -38,13 +35,13 @@ impl Fence for AllocatorFence {
 
     /// Records that this host may allocate addresses until `term` ends.
     fn offer(&self, term: Term) -> io::Result<()> {
-        *self.lock() = Some(term);
+        *self.term.lock() = Some(term);
         Ok(())
     }
 
     /// Forgets the current term, so that this host may no longer allocate addresses.
     fn withdraw(&self) -> io::Result<()> {
-        *self.lock() = None;
+        *self.term.lock() = None;
         Ok(())
     }
 }

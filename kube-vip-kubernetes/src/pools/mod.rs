@@ -11,7 +11,6 @@ mod fence;
 pub(crate) mod fuzzing;
 pub mod networks;
 pub mod permissions;
-#[doc(hidden)]
 pub mod policy;
 mod pool_status;
 mod preview;
@@ -21,9 +20,6 @@ mod service;
 mod usage;
 
 pub use allocator::{Allocator, Obstacles, Serves, Settings};
-#[doc(hidden)]
 pub use preview::{Preview, preview};
-#[doc(hidden)]
 pub use scope::{CLOUD_PROVIDER_LEASE, Scope};
-#[doc(hidden)]
 pub use usage::PoolUsage;

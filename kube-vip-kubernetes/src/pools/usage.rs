@@ -10,7 +10,6 @@ use super::policy::Policy;
 
 /// The usage of one pool's addresses of one IP version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[non_exhaustive]
 pub struct PoolUsage {
     pub name: String,
     /// `ConfigMap` or `IPAddressPool`.

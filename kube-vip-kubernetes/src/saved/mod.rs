@@ -14,11 +14,11 @@ mod writer;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
-use std::panic::RefUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -37,7 +37,7 @@ pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Holds the encoded parts. Reads and writes may block.
-pub trait Storage: Send + Sync + RefUnwindSafe + 'static {
+pub trait Storage: Send + Sync + 'static {
     fn exists(&self, part: &str) -> bool;
 
     /// Returns a part's content and age.
@@ -185,7 +185,7 @@ impl SavedState {
 
 impl Shared {
     fn parts(&self) -> Vec<Arc<dyn AnyPart>> {
-        lock(&self.parts).values().cloned().collect()
+        self.parts.lock().values().cloned().collect()
     }
 
     fn required_parts(&self) -> Vec<Arc<dyn AnyPart>> {
@@ -231,8 +231,4 @@ impl Shared {
         }
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

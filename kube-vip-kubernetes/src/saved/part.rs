@@ -1,17 +1,18 @@
 //! Connects a channel to its part of the saved state.
 
 use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::sleep_until;
 
 use super::format::Format;
-use super::{STARTUP_TIMEOUT, SavedState, Shared, Storage, lock};
+use super::{STARTUP_TIMEOUT, SavedState, Shared, Storage};
 use crate::freshness::{Freshness, Tracker};
 
 const BUFFER_SIZE: usize = 64 << 10;
@@ -80,7 +81,7 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
     /// Notes that the API server has replaced the restored value. Dropping the guard ends the report that the resource
     /// is stale.
     fn confirm(&self) {
-        *lock(&self.stale_guard) = None;
+        *self.stale_guard.lock() = None;
     }
 
     /// Decodes a saved value, where empty content stands for none. Returns a closure that puts the value into the
@@ -97,7 +98,7 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
                 }
 
                 // The resource is reported as stale for as long as the guard from `track_saved` lives.
-                *lock(&self.stale_guard) =
+                *self.stale_guard.lock() =
                     self.spec.resource.map(|resource| freshness.track_saved(resource, age));
                 *value = saved;
                 true
@@ -169,7 +170,7 @@ impl SavedState {
             stale_guard: Mutex::default(),
         });
 
-        lock(&shared.parts).insert(part.spec().name.clone(), Arc::clone(&part));
+        shared.parts.lock().insert(part.spec().name.clone(), Arc::clone(&part));
         if !part.spec().is_required {
             // This task restores the value only if the agent has started during an outage of the API server.
             tokio::spawn(restore_optional(Arc::clone(shared), Arc::clone(&part)));

@@ -36,11 +36,11 @@ impl Memory {
 
 impl Storage for Memory {
     fn exists(&self, part: &str) -> bool {
-        lock(&self.parts).contains_key(part)
+        self.parts.lock().contains_key(part)
     }
 
     fn read(&self, part: &str) -> Result<(Vec<u8>, Duration), String> {
-        Ok((lock(&self.parts).get(part).ok_or("missing")?.clone(), AGE))
+        Ok((self.parts.lock().get(part).ok_or("missing")?.clone(), AGE))
     }
 
     fn write(
@@ -50,7 +50,7 @@ impl Storage for Memory {
     ) -> Result<(), String> {
         let mut bytes = Vec::new();
         content(&mut bytes).unwrap();
-        lock(&self.parts).insert(part.to_owned(), bytes);
+        self.parts.lock().insert(part.to_owned(), bytes);
         self.writes.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }

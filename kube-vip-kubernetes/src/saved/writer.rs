@@ -7,7 +7,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::{Shared, lock};
+use super::Shared;
 
 /// Lets related changes, such as a Service and its slices, be saved together.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
@@ -89,7 +89,7 @@ fn mark_empty_parts_dirty(shared: &Shared) {
 /// Saves the changed caches; `None` if saving has been closed. Holds the lock while it writes, so
 /// that closing waits for it.
 fn save_unless_closed(shared: &Shared) -> Option<Result<(), String>> {
-    let is_closed = lock(&shared.is_closed);
+    let is_closed = shared.is_closed.lock();
     if *is_closed {
         return None;
     }
@@ -98,7 +98,7 @@ fn save_unless_closed(shared: &Shared) -> Option<Result<(), String>> {
 
 /// Waits for a write in progress, saves once more if `flush` is set, and prevents further writes.
 pub(super) fn close(shared: &Shared, flush: bool) {
-    let mut is_closed = lock(&shared.is_closed);
+    let mut is_closed = shared.is_closed.lock();
     if flush && let Err(error) = save(shared) {
         log_failure(&error);
     }

@@ -69,7 +69,6 @@ impl Slice {
     }
 
     /// Whether this stems from an Endpoints object, which has only the first IP family of a Service.
-    #[doc(hidden)]
     pub fn is_converted(&self) -> bool {
         self.name.contains(CONVERTED_INFIX)
     }

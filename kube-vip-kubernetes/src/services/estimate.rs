@@ -12,7 +12,6 @@ const SAMPLE_SIZE: u32 = 32;
 
 /// Estimates the total number of ports of all LoadBalancer Services from one small page of
 /// Services. `None` if the request fails or there are no Services.
-#[doc(hidden)]
 pub async fn estimate_ports(server: &Access, namespace: Option<&str>) -> Option<usize> {
     let client = LazyClient::new(server.clone()).client().await.ok()?;
     let services: Api<objects::Service> = api(namespace)(client);

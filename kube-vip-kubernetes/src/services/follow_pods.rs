@@ -12,7 +12,6 @@ use crate::objects::FullService;
 const ANNOTATION: &str = "kube-vip.io/follow-pods";
 
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum FollowError {
     #[error("the agents may not {0}; apply the roles for per_service_election_on_demand")]
     Forbidden(String),

@@ -3,7 +3,6 @@
 mod cluster_ip;
 mod endpoints;
 mod estimate;
-#[doc(hidden)]
 pub mod follow_pods;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
@@ -56,7 +55,6 @@ pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option
 
 /// Watches the LoadBalancer Services of one or all namespaces, like [`follow`]. If `reads_load_balancer_ip` is
 /// false, `spec.loadBalancerIP` is left out, because it is then only a request to the allocator.
-#[doc(hidden)]
 pub fn follow_with(
     server: Access,
     namespace: Option<&str>,

@@ -58,7 +58,6 @@ impl<W: Wanted> Statuses<W> {
     /// Starts the task that writes Service statuses, like [`Self::start`]. With
     /// `allocator_owns_status`, the address allocator stores its results in the status, so a
     /// Service without [its own addresses](Service::has_own_addresses) gets only annotations.
-    #[doc(hidden)]
     pub fn start_with(
         server: Access,
         node: &str,

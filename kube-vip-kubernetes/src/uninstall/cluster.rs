@@ -1,12 +1,13 @@
 //! API requests that outlast a move of the control plane's VIP. They use untyped JSON, which keeps the binary small.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::{Request, request};
 use kube::{Client, Config};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,13 +39,13 @@ struct Connection {
 
 impl Connection {
     fn client(&self) -> Client {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.client.lock().clone()
     }
 
     /// Replaces the client, so that the next request opens a new connection.
     fn reconnect(&self) -> Result<()> {
         let client = new_client(&self.config)?;
-        *self.client.lock().unwrap_or_else(PoisonError::into_inner) = client;
+        *self.client.lock() = client;
         Ok(())
     }
 }

@@ -30,7 +30,6 @@ pub use self::removal::Removal;
 pub use self::target::{Overrides, Target};
 
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum UninstallError {
     #[error("failed to find a cluster: {0}; set KUBECONFIG")]
     Config(String),

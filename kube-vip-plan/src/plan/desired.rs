@@ -473,7 +473,6 @@ impl Backend {
 
     /// The name of the path over which the backend is reached: its host's id, or the name of an alternate path or NAT
     /// next hop. Returns `None` if the backend is unreachable.
-    #[doc(hidden)]
     pub fn path_name(&self) -> Option<Cow<'_, str>> {
         match &self.way {
             ForwardingPath::Here | ForwardingPath::Peer => self.node.as_deref().map(Cow::Borrowed),

@@ -10,11 +10,9 @@ mod backups;
 mod changes;
 mod checks;
 mod compose;
-#[doc(hidden)]
 pub mod delivery;
 mod desired;
 mod events;
-#[doc(hidden)]
 pub mod features;
 mod frontends;
 mod hooks;
@@ -48,7 +46,6 @@ mod vips;
 
 pub use self::announcements::{Announcement, Announcements};
 pub use self::changes::has_foreign_addresses;
-#[doc(hidden)]
 pub use self::checks::checked_by_connecting;
 pub use self::checks::{check_results, checks, is_port_left_to_host, local_server, unready};
 pub use self::compose::{follow, plan, replan};
@@ -58,39 +55,28 @@ pub use self::features::sublinks::{Attachment, Sublink, SublinkKind};
 pub use self::features::wireguard::{OwnedTunnel, TunnelDevice, WireGuardPlan};
 pub use self::hooks::{choose_hooks, shares_tc_with};
 pub use self::labels::service_labels;
-#[doc(hidden)]
 pub use self::move_costs::{MoveCost, MoveCosts, move_costs};
 pub use self::nat::forwarded;
-#[doc(hidden)]
 pub use self::nat::shares_sessions;
 pub use self::networks::BackendNetworks;
-#[doc(hidden)]
 pub use self::nodes::{have_next_hops, watched_peers};
 pub use self::nodes::{run_on_peers, wanted};
-#[doc(hidden)]
 pub use self::open_flows::OpenFlows;
 pub use self::ownership::{is_unassigned, unbalanced};
-#[doc(hidden)]
 pub use self::pace::{Pace, is_entry};
 pub use self::paths::degradation;
 pub use self::peers::{peer_obstacles, targets};
 pub use self::previous::PreviousPlan;
-#[doc(hidden)]
 pub use self::reply_devices::is_side_device;
-#[doc(hidden)]
 pub use self::retention::{MapState, Retained, Retention};
 pub use self::routes::{
     Routing, Withheld, aggregates_for, has_lost_all_peers, is_server_up, routes_for, withheld,
 };
 pub use self::seed::hash_to_seed as seed;
-#[doc(hidden)]
 pub use self::stateful::{may_forward_tcp, path_degradation};
-#[doc(hidden)]
 pub use self::statuses::shared_address;
 pub use self::statuses::{Extras, Status};
-#[doc(hidden)]
 pub use self::stranded::{ports_for_election, stranded_services};
-#[doc(hidden)]
 pub use self::uplinks::NOT_BALANCING;
 pub use desired::{
     AlternatePath, Backend, Clients, DataPlane, Desired, ForwardingPath, Frontend, Grant,

@@ -13,7 +13,6 @@ use crate::view::View;
 
 /// Connections that exist only on the owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MoveCost {
     /// Those to the control plane's VIP, unless the eBPF programs balance them.
     ControlPlane,

@@ -306,7 +306,6 @@ pub fn run_on_peers(config: &Config, backends: &[Backend]) -> bool {
 /// Whether the agent already tracks the next hop of every backend, so that no new lookup is needed. That is so for a
 /// backend on this host, on a peer that may have an agent (whose next hop is always tracked), or on a peer that already
 /// has other backends.
-#[doc(hidden)]
 pub fn have_next_hops(view: &View, backends: &[Backend]) -> bool {
     all_backends_on(&view.config, backends, |peer| is_next_hop_tracked(view, peer))
 }
@@ -321,7 +320,6 @@ fn all_backends_on(config: &Config, backends: &[Backend], accepts: impl Fn(&Peer
 }
 
 /// The other hosts whose next hops this host tracks: those that may have an agent, or have had backends.
-#[doc(hidden)]
 pub fn watched_peers(view: &View) -> impl Iterator<Item = &Peer> {
     view.config.remote_peers.iter().filter(|peer| is_next_hop_tracked(view, peer))
 }

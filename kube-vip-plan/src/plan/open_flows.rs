@@ -8,14 +8,12 @@ use crate::view::{LastOwned, Lead, Probe, View};
 
 /// Hosts are named by all their paths in [`DataPlane::nodes`] and [`DataPlane::detours`].
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct OpenFlows {
     /// The hosts whose programs answer without an agent. They keep their UDP sessions, but cannot report them.
     pub unattended: BTreeSet<String>,
     /// The hosts that may have connections to Pods which this host has missed.
     pub ahead: BTreeMap<String, Lead>,
     /// The same for the TCP ports that are left to the service proxy, because such a host seems to have missed them.
-    #[doc(hidden)]
     pub ahead_at_delegated_ports: BTreeMap<TransportAddr, BTreeSet<String>>,
     /// The hosts that have stopped answering. An unknown connection is looked for on all others first.
     pub silent: BTreeSet<String>,
@@ -24,7 +22,6 @@ pub struct OpenFlows {
     /// The ports that return from a service proxy which dropped their traffic. Their UDP flows start afresh.
     pub dropped_by_proxy: BTreeSet<TransportAddr>,
     /// The service proxy's UDP sessions at these addresses are still in use, unless another owner is known.
-    #[doc(hidden)]
     pub last_owned: LastOwned,
 }
 

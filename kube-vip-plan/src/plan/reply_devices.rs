@@ -113,7 +113,6 @@ fn select_devices(view: &View) -> Vec<(&String, &Link)> {
 /// Whether an interface that carries replies is a "side device": one that also gets the load balancer's ingress
 /// program, so that clients behind it reach the VIPs. The driver attaches that program only if there are frontends, and
 /// no uplink uses XDP.
-#[doc(hidden)]
 pub fn is_side_device(reply_device: &Uplink) -> bool {
     // The field `xdp` holds the ingress hook, which is either TC or none on these interfaces.
     reply_device.xdp == XdpMode::Tc

@@ -116,7 +116,6 @@ pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) ->
 ///
 /// An address pool's entry in `rules` can limit an address to certain routers, and add path attributes for each. An
 /// address without such a rule goes to every router unchanged.
-#[doc(hidden)]
 pub fn routes_for(
     router: &Router,
     all: &Arc<Routes>,

@@ -6,7 +6,6 @@ use super::Link;
 
 /// Links are named by the index of this host's interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeadLinks {
     /// Those on which this host receives nothing.
     pub own: BTreeSet<u32>,

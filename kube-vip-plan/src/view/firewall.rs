@@ -12,7 +12,6 @@ use super::View;
 use crate::config::TransportAddr;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Firewall {
     pub rules: Vec<Rule>,
     pub has_kube_proxy: bool,
@@ -23,7 +22,6 @@ pub struct Firewall {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Rule {
     /// Family, table and chain.
     pub chain: Arc<str>,
@@ -37,7 +35,6 @@ pub struct Rule {
 
 /// Which packets reach a rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Position {
     pub stage: Stage,
     /// An earlier rule that accepts translated connections.
@@ -47,7 +44,6 @@ pub struct Position {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Stage {
     BeforeNat,
     /// In prerouting, after destination NAT.
@@ -61,7 +57,6 @@ pub enum Stage {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Shortcut {
     /// `ct status dnat accept`, as in firewalld.
     NatStatus,
@@ -71,7 +66,6 @@ pub enum Shortcut {
 
 /// What a rule tests, and what it does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Selector {
     pub action: Action,
     /// A destination must be in one region of each list.
@@ -92,7 +86,6 @@ pub struct Selector {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Action {
     /// At most, it counts or logs.
     #[default]
@@ -109,7 +102,6 @@ pub enum Action {
 
 /// The source addresses to which a rule applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Sources {
     #[default]
     All,
@@ -119,7 +111,6 @@ pub enum Sources {
 
 /// A set of destinations. `None` matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Region {
     pub addresses: Option<RangeInclusive<IpAddr>>,
     pub ports: Option<RangeInclusive<u16>>,

@@ -2,7 +2,6 @@
 
 mod dead_links;
 mod egress;
-#[doc(hidden)]
 pub mod firewall;
 mod paths;
 pub mod served;
@@ -21,13 +20,11 @@ use kube_vip_types::lease::LeaseName;
 use kube_vip_types::services::Name;
 use tokio::time::Instant;
 
-#[doc(hidden)]
 pub use self::dead_links::DeadLinks;
 pub use self::egress::{Blocks, EgressPod, EgressPods, EgressPorts, PortClaim};
 pub use self::paths::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 pub use self::served::Served;
 pub use self::service_proxy::ProxyPorts;
-#[doc(hidden)]
 pub use self::stateful_paths::{StatefulPaths, StatefulSides};
 pub use self::transient::{
     LastOwned, Lead, LostSessions, OutdatedPorts, Silence, SilentHost, SilentHosts,
@@ -122,7 +119,6 @@ impl View {
 
     /// Whether the agent runs outside Kubernetes, from a host's configuration file. This is inferred from the absence
     /// of everything that only a Kubernetes node has.
-    #[doc(hidden)]
     pub fn is_plain_host(&self) -> bool {
         let config = &self.config;
         let has_services = self.expects_services() || !self.ports.is_empty();
@@ -227,7 +223,6 @@ impl Check {
     }
 
     /// Whether the check is configured to send its request as HTTP/1.0.
-    #[doc(hidden)]
     pub fn is_http_1_0(&self) -> bool {
         let settings = &self.how;
         settings.options.as_ref().is_some_and(|options| options.is_http_1_0)

@@ -22,7 +22,6 @@ impl View {
     }
 
     /// Records whether this node will balance new Services itself, instead of leaving them all to the service proxy.
-    #[doc(hidden)]
     pub fn set_expects_services(&mut self, expects: bool) {
         if expects != self.expects_services() {
             self.store_by_type(ExpectsServices(expects));

@@ -11,7 +11,6 @@ pub type StatefulPaths = BTreeMap<IpAddr, StatefulSides>;
 
 /// Which ends of a path have a firewall that must see both directions of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StatefulSides {
     pub here: bool,
     pub at_peer: bool,
@@ -32,7 +31,6 @@ impl View {
 
     /// Updates this view's set of untested peers, to which nothing is forwarded yet. A peer joins the set if its agent
     /// has appeared since the `previous` view, and leaves it when the probes of the path to it have a result.
-    #[doc(hidden)]
     pub fn find_untested_peers(&mut self, previous: &Self) {
         let mut untested = BTreeSet::new();
         for peer in self.config.probed_peers() {
@@ -56,14 +54,12 @@ impl View {
 
     /// The peer addresses whose path from this host crosses a stateful firewall, each with the ends of the path that
     /// have one.
-    #[doc(hidden)]
     pub fn stateful_paths(&self) -> &StatefulPaths {
         static NONE: StatefulPaths = StatefulPaths::new();
         self.config.features.data.get::<StatefulPaths>().unwrap_or(&NONE)
     }
 
     /// Records the paths to peers on which a stateful firewall has been detected.
-    #[doc(hidden)]
     pub fn set_stateful_paths(&mut self, paths: &StatefulPaths) {
         if paths != self.stateful_paths() {
             self.store_by_type(paths.clone());

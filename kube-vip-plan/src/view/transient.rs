@@ -17,11 +17,9 @@ pub type SilentHosts = BTreeMap<String, SilentHost>;
 pub type OutdatedPorts = BTreeMap<String, BTreeSet<TransportAddr>>;
 
 /// For each UDP port, the peers without an agent that have none of the Pods left which their data plane knows.
-#[doc(hidden)]
 pub type LostSessions = BTreeMap<TransportAddr, BTreeSet<String>>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SilentHost {
     pub silence: Silence,
     /// The clients of its API server are reset, even while its Pods keep their connections.
@@ -36,7 +34,6 @@ pub struct SilentHost {
 
 /// What follows from a peer's silence so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Silence {
     /// It keeps its connections, and gets new ones if no other backend can.
     Brief,
@@ -50,7 +47,6 @@ pub enum Silence {
 
 /// The addresses of the Services that named this node in `kube-vip.io/vipHost` when the agent started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct LastOwned(pub Arc<BTreeSet<IpAddr>>);
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -61,8 +57,6 @@ struct DepartedVips(BTreeSet<IpAddr>);
 
 /// What this host knows of a peer that has, or recently had, Pods which this host has missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-#[doc(hidden)]
 pub enum Lead {
     /// This host was cut off and has not caught up, so it may lack the peer's reports of UDP sessions.
     Unreported,
@@ -122,14 +116,12 @@ impl View {
     }
 
     /// The links on which this host or a peer has stopped receiving.
-    #[doc(hidden)]
     pub fn dead_links(&self) -> &DeadLinks {
         static NONE: DeadLinks = DeadLinks { own: BTreeSet::new(), peers: BTreeMap::new() };
         self.config.features.data.get::<DeadLinks>().unwrap_or(&NONE)
     }
 
     /// Records the links on which this host or a peer has stopped receiving.
-    #[doc(hidden)]
     pub fn set_dead_links(&mut self, links: DeadLinks) {
         if links != *self.dead_links() {
             self.store_by_type(links);
@@ -150,7 +142,6 @@ impl View {
 
     /// For each UDP port, the peers that have lost its sessions: their agent is down, and all Pods that they still
     /// forward to are gone.
-    #[doc(hidden)]
     pub fn lost_sessions(&self) -> &LostSessions {
         static NONE: LostSessions = LostSessions::new();
         self.config.features.data.get::<LostSessions>().unwrap_or(&NONE)
@@ -158,7 +149,6 @@ impl View {
 
     /// Records, for each UDP port, the peers that have lost its sessions. Such a peer's agent is down, and all Pods
     /// that its data plane still forwards to are gone.
-    #[doc(hidden)]
     pub fn set_lost_sessions(&mut self, sessions: LostSessions) {
         if sessions != *self.lost_sessions() {
             self.store_by_type(sessions);
@@ -166,7 +156,6 @@ impl View {
     }
 
     /// The peers that know of Pods which this host has missed.
-    #[doc(hidden)]
     pub fn peers_ahead(&self) -> &BTreeMap<String, Lead> {
         static NONE: PeersAhead = PeersAhead(BTreeMap::new());
         let PeersAhead(peers) = self.config.features.data.get::<PeersAhead>().unwrap_or(&NONE);
@@ -175,7 +164,6 @@ impl View {
 
     /// Records the peers that have applied endpoint changes which this host has missed, as during a partition. Each has
     /// a [`Lead`], which says how much this host knows of that peer's connections.
-    #[doc(hidden)]
     pub fn set_peers_ahead(&mut self, peers: BTreeMap<String, Lead>) {
         if peers != *self.peers_ahead() {
             self.store_by_type(PeersAhead(peers));
@@ -198,7 +186,6 @@ impl View {
     }
 
     /// The addresses that have left the configuration, but that another agent still answers for.
-    #[doc(hidden)]
     pub fn departed_vips(&self) -> &BTreeSet<IpAddr> {
         static NONE: DepartedVips = DepartedVips(BTreeSet::new());
         let DepartedVips(addresses) =
@@ -207,7 +194,6 @@ impl View {
     }
 
     /// Records the addresses that have left the configuration, but that another agent still answers for.
-    #[doc(hidden)]
     pub fn set_departed_vips(&mut self, addresses: BTreeSet<IpAddr>) {
         if addresses != *self.departed_vips() {
             self.store_by_type(DepartedVips(addresses));

@@ -11,7 +11,6 @@ struct UnroutedNetworks(Arc<[IpNet]>);
 
 impl View {
     /// The networks to which this host has no route.
-    #[doc(hidden)]
     pub fn unrouted_networks(&self) -> &[IpNet] {
         match self.config.features.data.get() {
             Some(UnroutedNetworks(networks)) => networks,
@@ -21,7 +20,6 @@ impl View {
 
     /// Stores the networks to which this host has no route. They matter only if a service proxy such as kube-proxy runs
     /// here, so the stored list is empty otherwise. IPv6 networks are left out unless IPv6 is in use.
-    #[doc(hidden)]
     pub fn set_unrouted_networks(&mut self, unrouted: &[IpNet]) {
         let mut networks = Vec::new();
         for network in unrouted {

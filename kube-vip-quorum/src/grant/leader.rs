@@ -518,11 +518,6 @@ impl LeaderState {
         }
         candidates
     }
-
-    /// Age of the newest heartbeat acknowledged by a majority.
-    pub fn majority_age(&self, now: Boot) -> Option<Duration> {
-        Some(now.since(self.acknowledgements.majority()?))
-    }
 }
 
 /// Moves a past `time` forward by `delay`, but not beyond `now`.

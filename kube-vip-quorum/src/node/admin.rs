@@ -159,7 +159,7 @@ impl Inner {
     fn applied_as_leader(&self) -> Result<Applied, AdminError> {
         // Until a leader has applied an entry of its own term, its state may lack committed entries.
         let applied = self.applied.borrow().clone();
-        let own_term = self.leader_state().as_ref().map(LeaderState::id);
+        let own_term = self.leader_state.lock().as_ref().map(LeaderState::id);
         let term_of_last_entry = applied.tenure;
         if own_term.is_none() || term_of_last_entry != own_term {
             return Err(not_leading());
@@ -191,7 +191,7 @@ impl Inner {
         loop {
             let applied = self.applied.borrow().clone();
             let result = {
-                let mut guard = self.leader_state();
+                let mut guard = self.leader_state.lock();
                 let leader_state =
                     caught_up_leader_state(&mut guard, &applied).ok_or_else(not_leading)?;
                 leader_state.move_to(vip, host, &applied.cluster, self.clock.now())
@@ -235,7 +235,7 @@ impl Inner {
 
     /// Whether `node` has recently asked this leader for grants. Fails if this host is not the leader.
     fn has_recent_grant_request(&self, node: NodeId) -> Result<bool, AdminError> {
-        let guard = self.leader_state();
+        let guard = self.leader_state.lock();
         let leader_state = guard.as_ref().ok_or_else(not_leading)?;
         Ok(leader_state.asks(node, self.clock.now()))
     }

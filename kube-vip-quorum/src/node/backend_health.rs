@@ -1,9 +1,10 @@
 //! Shared backend health: hosts attach their check results to grant requests, and the leader aggregates them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
 use tokio::time::{sleep, timeout};
 
 use super::{Inner, Node};
@@ -45,12 +46,12 @@ impl Node {
 
 impl Inner {
     pub(super) fn reporter(&self) -> MutexGuard<'_, HealthReporter> {
-        self.reporter.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reporter.lock()
     }
 
     /// The health aggregator for this leadership term; a new term resets it.
     pub(super) fn aggregator(&self, term: LeaderTerm) -> MutexGuard<'_, HealthAggregator> {
-        let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut aggregator = self.aggregator.lock();
         if aggregator.tenure() != term {
             *aggregator = HealthAggregator::new(term);
         }
@@ -59,13 +60,13 @@ impl Inner {
 
     /// Records that this host has applied everything committed before it sent a grant request at `sent_at`.
     pub(super) fn mark_synced(&self, sent_at: Boot) {
-        let mut synced_at = self.synced_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced_at = self.synced_at.lock();
         *synced_at = (*synced_at).max(sent_at);
     }
 
     /// Whether this host was recently in sync with the leader.
     pub(super) fn is_synced(&self, now: Boot) -> bool {
-        let synced_at = *self.synced_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let synced_at = *self.synced_at.lock();
         let has_ever_synced = synced_at > Boot(0);
         // This is long enough to outlast an election.
         let max_age = STALE_AFTER + 4 * self.settings.timing.lease;
@@ -120,7 +121,7 @@ impl Inner {
             sleep(self.settings.timing.heartbeat).await;
         }
 
-        let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut aggregator = self.aggregator.lock();
         let aggregator_term = aggregator.tenure();
         let is_same_term = aggregator_term == term;
         if is_same_term {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -86,7 +86,7 @@ impl Inner {
     /// are left to expire at their deadlines.
     async fn stop_participating(&self, failure: String) {
         self.failed.store(true, Ordering::Relaxed);
-        self.leader_state().take();
+        self.leader_state.lock().take();
         // The error may be that this host is leaving its cluster to merge into another. Its Raft state must then go.
         self.discard_state_if_merging().await;
 
@@ -167,7 +167,7 @@ impl Inner {
         // A host withholds its vote until the leader's VIP grants have expired. A candidate votes for itself, so it
         // cannot start an election before then.
         let may_vote_at = self.voter.lock().await.until();
-        let is_possible_candidate = self.leader_state().is_none() && self.is_voter();
+        let is_possible_candidate = self.leader_state.lock().is_none() && self.is_voter();
         if is_possible_candidate && may_vote_at > now {
             due = due.min(may_vote_at);
         }
@@ -185,7 +185,7 @@ impl Inner {
     /// and the next timeout that can change the placement of VIPs count too.
     fn next_timer(&self, state: &LoopState, now: Boot) -> Boot {
         let mut due = state.next_grant_request;
-        if let Some(leader_state) = &*self.leader_state() {
+        if let Some(leader_state) = &*self.leader_state.lock() {
             due = due.min(state.next_heartbeat);
             let next_placement_deadline = leader_state.wake(now);
             if let Some(placement_deadline) = next_placement_deadline {
@@ -193,7 +193,7 @@ impl Inner {
             }
         }
 
-        let first_own_lease_expiry = self.holder().holding(now).map(|lease| lease.until).min();
+        let first_own_lease_expiry = self.holder.lock().holding(now).map(|lease| lease.until).min();
         if let Some(expiry) = first_own_lease_expiry {
             due = due.min(expiry);
         }
@@ -202,7 +202,7 @@ impl Inner {
 
     /// Why this node must stop, if it must: it is leaving its cluster, writing the log has failed, or Raft has stopped.
     fn failure(&self) -> Option<String> {
-        let leave_reason = self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let leave_reason = self.leave_reason.lock().clone();
         if leave_reason.is_some() {
             return leave_reason;
         }
@@ -226,7 +226,7 @@ impl Inner {
         let metrics = self.raft.server_metrics().borrow().clone();
         let own_term = self.own_term(metrics.state, &metrics.vote);
 
-        let mut leader_state = self.leader_state();
+        let mut leader_state = self.leader_state.lock();
         // A leader state is identified by its term number together with the leader's node ID.
         let known_term = leader_state.as_ref().map(LeaderState::id);
         if known_term == own_term {
@@ -265,7 +265,7 @@ impl Inner {
     /// After a handover, the previous leader's VIP grants may still be valid. Once they must have expired, a handover
     /// counts as an election.
     fn leadership_origin(&self, previous_leader: Option<NodeId>, now: Boot) -> LeadershipOrigin {
-        let transferred_at = *self.transferred_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let transferred_at = *self.transferred_at.lock();
         let lease_plus_clock_drift = self.settings.timing.withheld();
         let is_recent_transfer =
             transferred_at.is_some_and(|at| now < at.plus(lease_plus_clock_drift));
@@ -279,7 +279,7 @@ impl Inner {
     /// On the leader, sends a heartbeat to every voter. `round` counts these calls.
     async fn send_heartbeats(self: &Arc<Self>, round: u32) {
         let (term, sent_at, voters) = {
-            let mut guard = self.leader_state();
+            let mut guard = self.leader_state.lock();
             let Some(leader_state) = guard.as_mut() else { return };
             let term = leader_state.id();
             let acknowledgements = leader_state.ledger();
@@ -320,7 +320,7 @@ impl Inner {
 
     /// Records that `voter` has acknowledged the heartbeat sent at `sent_at`, unless this host's `term` has ended.
     fn record_acknowledgement(&self, term: LeaderTerm, voter: NodeId, sent_at: Boot) {
-        if let Some(leader_state) = self.leader_state().as_mut()
+        if let Some(leader_state) = self.leader_state.lock().as_mut()
             && leader_state.id() == term
         {
             leader_state.ledger().acknowledged(voter, sent_at);
@@ -353,7 +353,7 @@ impl Inner {
         let sent_at = self.clock.now();
         // Build both parts of the request. Only `ask_leader` sends anything.
         let applied_index = self.applied.borrow().index;
-        let grant_request = self.holder().ask(applied_index);
+        let grant_request = self.holder.lock().ask(applied_index);
         let health_report = self.reporter().news(leader_term);
 
         let request = RenewRequest { grants: grant_request, health: health_report.clone() };
@@ -380,7 +380,7 @@ impl Inner {
     /// event loop. `sent_at` is when this host sent the request, and `applied_state` its copy of the replicated state.
     fn apply_grants(&self, response: &GrantResponse, sent_at: Boot, applied_state: &Applied) {
         // The holder tracks this host's leases. It stays locked from computing the new ones until they are written.
-        let mut holder = self.holder();
+        let mut holder = self.holder.lock();
         let leases = holder.answered(sent_at, response, &applied_state.cluster, self.clock.now());
         let has_released_a_vip = self.write_leases(&mut holder, leases);
         drop(holder);
@@ -413,7 +413,7 @@ impl Inner {
 
     /// Whether a VIP assigned to this host has no valid lease.
     fn awaits_grant(&self, applied: &Applied, now: Boot) -> bool {
-        let holder = self.holder();
+        let holder = self.holder.lock();
         let has_valid_lease = |vip: IpAddr| holder.holding(now).any(|lease| lease.vip == vip);
         let mut assigned_vips = applied.cluster.of(self.store.node());
         assigned_vips.any(|(vip, _epoch)| !has_valid_lease(vip))
@@ -422,7 +422,7 @@ impl Inner {
     /// Releases the VIPs that are no longer assigned to this host, by writing an empty lease for each to the kernel.
     /// Returns true if at least one was released.
     fn release_unassigned(&self, applied_state: &Applied) -> bool {
-        let mut holder = self.holder();
+        let mut holder = self.holder.lock();
         // Tell the holder about the new state. It stops extending the lost VIPs, and returns a lease that ends each.
         let empty_leases = holder.applied(&applied_state.cluster);
         self.write_leases(&mut holder, empty_leases)
@@ -452,7 +452,7 @@ impl Inner {
         let metrics = self.raft.server_metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         let node = self.store.node();
-        if self.leader_state().is_some() || !membership.voter_ids().any(|id| id == node) {
+        if self.leader_state.lock().is_some() || !membership.voter_ids().any(|id| id == node) {
             return;
         }
 
@@ -460,7 +460,7 @@ impl Inner {
         let may_vote_at = self.voter.lock().await.until();
         let jitter_source = random();
         // This starts a pre-vote round if the election timer has expired.
-        let due_round = self.election().canvass(node, may_vote_at, jitter_source, now);
+        let due_round = self.election.lock().canvass(node, may_vote_at, jitter_source, now);
         let Some(round) = due_round else { return };
         let voters = Voters::new(membership.get_joint_config().clone());
 
@@ -507,7 +507,7 @@ impl Inner {
     /// Records that `voter` is willing to elect this host, having granted its pre-vote in `round`. Returns true if that
     /// completes a majority.
     fn count_pre_vote(&self, voter: NodeId, round: u64, voters: &Voters) -> bool {
-        self.election().willing(voter, round, voters)
+        self.election.lock().willing(voter, round, voters)
     }
 
     /// On the leader, proposes VIP assignments and backend readiness, and prompts the hosts that must release a VIP.
@@ -515,7 +515,7 @@ impl Inner {
         let applied = self.applied.borrow().clone();
         let now = self.clock.now();
         let (term, commands, hosts_to_prompt) = {
-            let mut guard = self.leader_state();
+            let mut guard = self.leader_state.lock();
             let Some(leader_state) = caught_up_leader_state(&mut guard, &applied) else { return };
             leader_state.tick(now);
             let commands = leader_state.plan(&applied.cluster, now);
@@ -563,7 +563,7 @@ impl Inner {
         // If the write itself has failed, the entry may still be committed, so it is not retried in this term.
         let is_rejected = result.is_ok_and(|response| response.data.is_err());
         if is_rejected
-            && let Some(leader_state) = self.leader_state().as_mut()
+            && let Some(leader_state) = self.leader_state.lock().as_mut()
             && leader_state.id() == term
         {
             leader_state.refused(&command);

@@ -150,7 +150,7 @@ impl Inner {
         drop(voter);
         if response.vote_granted {
             // Postpone this host's own campaign, which could depose the candidate.
-            self.election().voted(random(), self.clock.now());
+            self.election.lock().voted(random(), self.clock.now());
         }
         Ok(response)
     }
@@ -169,12 +169,12 @@ impl Inner {
             .is_ok();
 
         let is_granted = may_vote
-            && self.leader_state().is_none()
+            && self.leader_state.lock().is_none()
             && candidate_log_id >= self.last_log_id().await;
         if is_granted {
             // Having encouraged another candidate, postpone this host's own pre-vote, so that the two do not split the
             // vote.
-            self.election().encouraged(random(), now);
+            self.election.lock().encouraged(random(), now);
         }
         is_granted
     }
@@ -186,7 +186,7 @@ impl Inner {
         let current_leader = self.store.follows();
         let now = self.clock.now();
         let may_vote = voter.may_vote(transferred_by, current_leader, now).is_ok();
-        if !may_vote || self.leader_state().is_some() || !self.is_voter() {
+        if !may_vote || self.leader_state.lock().is_some() || !self.is_voter() {
             return;
         }
 
@@ -199,8 +199,7 @@ impl Inner {
 
         self.links.set_transferred_by(transferred_by);
         if transferred_by.is_some() {
-            *self.transferred_at.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
-                Some(now);
+            *self.transferred_at.lock() = Some(now);
         }
         if let Err(error) = self.raft.trigger().elect().await {
             tracing::warn!(%error, "failed to start a leader election");
@@ -216,7 +215,7 @@ impl Inner {
         let grant_request = &request.grants;
         let applied = self.applied.borrow().clone();
         let response = {
-            let mut guard = self.leader_state();
+            let mut guard = self.leader_state.lock();
             let leader_state = caught_up_leader_state(&mut guard, &applied)?;
             let now = self.clock.now();
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::AnyError;
@@ -15,6 +15,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
 
 use super::Settings;
 use super::wire::{Request, Response};
@@ -89,12 +90,12 @@ impl Links {
 
     /// The client for a known member.
     pub(super) fn peer(&self, node: NodeId) -> Option<Arc<Client>> {
-        self.clients().get(&node).map(|(_, client)| Arc::clone(client))
+        self.clients.lock().get(&node).map(|(_, client)| Arc::clone(client))
     }
 
     /// Sets a peer's addresses, replacing its client if they changed. An empty list is ignored.
     pub(super) fn set_addresses(&self, node: NodeId, addresses: &[SocketAddr]) {
-        let mut clients = self.clients();
+        let mut clients = self.clients.lock();
         let is_unchanged = clients.get(&node).is_some_and(|(known, _)| known == addresses);
         if is_unchanged || addresses.is_empty() {
             return;
@@ -107,11 +108,11 @@ impl Links {
 
     /// Drops the clients for which `is_kept` is false.
     pub(super) fn retain(&self, is_kept: impl Fn(NodeId) -> bool) {
-        self.clients().retain(|node, _| is_kept(*node));
+        self.clients.lock().retain(|node, _| is_kept(*node));
     }
 
     pub(super) fn set_transferred_by(&self, transferred_by: Option<LeaderTerm>) {
-        *self.transferred_by.lock().unwrap_or_else(PoisonError::into_inner) = transferred_by;
+        *self.transferred_by.lock() = transferred_by;
     }
 
     /// Selects the connection (lane) for the next time-critical request. The counter makes these requests alternate
@@ -144,10 +145,6 @@ impl Links {
         request: &Request,
     ) -> Result<Response, CallError> {
         self.call(client, self.next_urgent_lane(), request, self.lease).await
-    }
-
-    fn clients(&self) -> MutexGuard<'_, Clients> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -241,8 +238,7 @@ impl RaftNetwork<Types> for RaftClient {
         request: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, Failure<RaftError<NodeId>>> {
-        let transferred_by =
-            *self.links.transferred_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let transferred_by = *self.links.transferred_by.lock();
         // A leadership transfer applies only to the term directly after the old leader's.
         let transferred_by = transferred_by
             .filter(|old_leader| request.vote.leader_id().term == old_leader.term + 1);

@@ -118,7 +118,7 @@ impl Inner {
     /// Whether this host is the leader, or a voter with a recent heartbeat. Its own copy of the membership is not
     /// enough: a host that was removed while offline is never told.
     async fn is_active_voter(&self) -> bool {
-        if self.leader_state().is_some() {
+        if self.leader_state.lock().is_some() {
             return true;
         }
 
@@ -283,7 +283,7 @@ impl Inner {
         let Some(cluster_id) = self.store.cluster() else { return not_leader };
 
         let refusal = {
-            let mut guard = self.leader_state();
+            let mut guard = self.leader_state.lock();
             let Some(leader_state) = caught_up_leader_state(&mut guard, &applied) else {
                 return not_leader;
             };
@@ -374,7 +374,7 @@ impl Inner {
     async fn wait_until_caught_up(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while !self.has_caught_up(node) {
-            if Instant::now() > deadline || self.leader_state().is_none() {
+            if Instant::now() > deadline || self.leader_state.lock().is_none() {
                 let why = format!("{name} failed to catch up with the Raft log");
                 return Err(AdminError::Unconfirmed(why));
             }
@@ -418,7 +418,7 @@ impl Inner {
     /// Sets the voters of which a majority must acknowledge heartbeats for this leader to grant VIPs. Fails if this
     /// host is not the leader.
     fn set_grant_voters(&self, voters: Voters) -> Result<(), AdminError> {
-        let mut guard = self.leader_state();
+        let mut guard = self.leader_state.lock();
         let leader_state = guard.as_mut().ok_or_else(not_leading)?;
         leader_state.ledger().set_voters(voters);
         Ok(())
@@ -450,7 +450,7 @@ impl Inner {
 
         let applied = self.applied.borrow().clone();
         // A new leader counts only once it has applied an entry of its own term. Until then its state may be outdated.
-        let is_leader = caught_up_leader_state(&mut self.leader_state(), &applied).is_some();
+        let is_leader = caught_up_leader_state(&mut self.leader_state.lock(), &applied).is_some();
         self.update_own_record(&applied.cluster, is_leader).await;
         if !is_leader {
             return;
@@ -515,7 +515,7 @@ impl Inner {
     /// wait.
     pub(super) async fn leave(self: &Arc<Self>) {
         self.leaving.store(true, Ordering::Relaxed);
-        self.holder().set_eligible(false);
+        self.holder.lock().set_eligible(false);
         self.renew_now.notify_one();
 
         let is_alone = self.voters().all().len() < 2;
@@ -523,7 +523,7 @@ impl Inner {
             tracing::warn!("shutting down without a handover: no other host took over the VIPs");
         }
 
-        if !is_alone && self.leader_state().is_some() {
+        if !is_alone && self.leader_state.lock().is_some() {
             self.transfer_leadership().await;
         }
     }
@@ -531,7 +531,7 @@ impl Inner {
     /// Waits until this host neither holds nor is assigned any VIP.
     async fn wait_until_released(&self) {
         loop {
-            let holds_vip = self.holder().holding(self.clock.now()).next().is_some();
+            let holds_vip = self.holder.lock().holding(self.clock.now()).next().is_some();
             if !holds_vip && !self.has_assigned_vip() {
                 return;
             }
@@ -568,7 +568,7 @@ impl Inner {
     /// Stops granting VIPs for the rest of this host's leadership term, and returns that term; `None` if it does not
     /// lead.
     fn stop_granting(&self) -> Option<LeaderTerm> {
-        let mut guard = self.leader_state();
+        let mut guard = self.leader_state.lock();
         let leader_state = guard.as_mut()?;
         leader_state.close();
         Some(leader_state.id())
@@ -588,7 +588,7 @@ impl Inner {
         let metrics = self.raft.metrics().borrow().clone();
         let replicated_log_ids = metrics.replication.unwrap_or_default();
 
-        let guard = self.leader_state();
+        let guard = self.leader_state.lock();
         let leader_state = guard.as_ref()?;
         let mut candidates = self.voters().all();
         candidates.retain(|node| *node != self.store.node() && leader_state.alive(*node, now));

@@ -5,7 +5,6 @@
 //! host depends on that state.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use super::wire::Request;
@@ -37,7 +36,7 @@ impl Inner {
                     "{owner_description}, and {name} belongs to another cluster: leaving this \
                      single-member cluster to join it"
                 );
-                *self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
+                *self.leave_reason.lock() = Some(why);
                 self.wake.notify_one();
                 return;
             }
@@ -49,7 +48,7 @@ impl Inner {
     /// Leaving stops the node with an error in its status. This must finish before that error is published, or a prompt
     /// restart would open the old state.
     pub(super) async fn discard_state_if_merging(&self) {
-        if self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
+        if self.leave_reason.lock().is_none() {
             return;
         }
         let store = self.store.clone();

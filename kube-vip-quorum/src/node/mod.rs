@@ -29,11 +29,12 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::{Raft, SnapshotPolicy};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
@@ -254,30 +255,30 @@ impl Node {
     /// Sets whether this host can serve VIPs. If not, they move to other hosts.
     pub fn set_eligible(&self, is_eligible: bool) {
         let leaving = self.inner.leaving.load(Ordering::Relaxed);
-        self.inner.holder().set_eligible(is_eligible && !leaving);
+        self.inner.holder.lock().set_eligible(is_eligible && !leaving);
         self.inner.renew_now.notify_one();
     }
 
     /// Sets whether this host is only a reserve, which gets a VIP only if no other host can take it.
     pub fn set_reserve(&self, is_reserve: bool) {
-        self.inner.holder().set_reserve(is_reserve);
+        self.inner.holder.lock().set_reserve(is_reserve);
     }
 
     /// Updates this host's configured VIPs. The leader's list applies to the whole cluster.
     pub fn set_vips(&self, vips: BTreeMap<IpAddr, Vip>) {
-        *self.inner.vips.lock().unwrap_or_else(PoisonError::into_inner) = vips;
+        *self.inner.vips.lock() = vips;
         self.inner.wake.notify_one();
     }
 
     /// Updates the configured peers. Membership is changed separately, by [`AdminCommand::Admit`] and
     /// [`AdminCommand::Remove`].
     pub fn set_peers(&self, peers: Vec<Peer>) {
-        *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = peers;
+        *self.inner.peers.lock() = peers;
     }
 
     /// Sets whether this host may bootstrap a cluster.
     pub fn set_bootstrap(&self, bootstrap: Bootstrap) {
-        *self.inner.bootstrap.lock().unwrap_or_else(PoisonError::into_inner) = bootstrap;
+        *self.inner.bootstrap.lock() = bootstrap;
     }
 
     /// Runs a command on the leader.
@@ -318,7 +319,7 @@ impl Node {
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::warn!(%error, "failed to shut down Raft");
         }
-        self.inner.tasks().abort_all();
+        self.inner.tasks.lock().abort_all();
 
         // Closing the store may block on disk I/O.
         let store = self.inner.store.clone();
@@ -332,7 +333,7 @@ impl Drop for Node {
         if !self.is_shut_down
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            self.inner.tasks().abort_all();
+            self.inner.tasks.lock().abort_all();
             let raft = self.inner.raft.clone();
             runtime.spawn(async move { raft.shutdown().await });
         }
@@ -382,34 +383,18 @@ async fn start_raft(store: &Store, network: Network) -> Result<Raft<Types>, Star
 impl Inner {
     /// Spawns a task that is aborted when the node stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks();
+        let mut tasks = self.tasks.lock();
         // Remove finished tasks, so that the set does not grow without bound.
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
     }
 
-    fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn leader_state(&self) -> MutexGuard<'_, Option<LeaderState>> {
-        self.leader_state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn configured_peers(&self) -> Vec<Peer> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.peers.lock().clone()
     }
 
     fn bootstrap_policy(&self) -> Bootstrap {
-        *self.bootstrap.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn holder(&self) -> MutexGuard<'_, Holder> {
-        self.holder.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn election(&self) -> MutexGuard<'_, Election> {
-        self.election.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.bootstrap.lock()
     }
 }
 

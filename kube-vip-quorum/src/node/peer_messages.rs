@@ -1,7 +1,7 @@
 //! Application messaging ([`Messenger`]) between quorum members.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 
@@ -46,7 +46,7 @@ impl Node {
 
     /// Sets the handler for application messages. Until then they are dropped.
     pub fn set_receiver(&self, receiver: Arc<dyn Receiver>) {
-        let mut place = self.inner.receiver.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut place = self.inner.receiver.lock();
         *place = Some(receiver);
     }
 }
@@ -57,7 +57,7 @@ impl Inner {
     pub(super) fn pass_to_receiver(&self, peer: &Hello, body: Vec<u8>) -> Option<ResponseFuture> {
         let applied = self.applied.borrow();
         let host = applied.cluster.hosts.get(&peer.node)?;
-        let receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let receiver = self.receiver.lock().clone()?;
         (host.name == peer.name).then(|| receiver.receive(&peer.name, body))
     }
 }

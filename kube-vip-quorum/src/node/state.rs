@@ -87,7 +87,7 @@ impl Inner {
         // The leader according to this host's persisted vote.
         let current_leader = self.store.follows();
 
-        let is_leader = self.leader_state().is_some();
+        let is_leader = self.leader_state.lock().is_some();
         let has_node_failed = self.failed.load(Ordering::Relaxed);
         let role =
             if is_leader { Role::Leader } else { self.follower_role(membership, has_node_failed) };
@@ -95,7 +95,7 @@ impl Inner {
         let hosts = self.member_statuses(&applied.cluster, membership, current_leader, role);
         let mismatched_hosts = self.mismatched_hosts(&applied.cluster, &hosts, role);
         let owned_vips_with_epochs =
-            self.holder().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
+            self.holder.lock().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
         let mismatched_vips = self.mismatched_vips(&applied.cluster);
 
         self.status.send_if_modified(|status| {
@@ -242,7 +242,7 @@ impl Inner {
 
     /// The VIPs of this host's configuration.
     pub(super) fn configured_vips(&self) -> BTreeMap<IpAddr, Vip> {
-        self.vips.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+        self.vips.lock().clone()
     }
 
     /// Sets or clears the error in the status, and logs a new error as a warning.

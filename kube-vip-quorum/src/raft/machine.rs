@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::io::Cursor;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::ensure;
 use openraft::storage::RaftStateMachine;
@@ -10,6 +10,7 @@ use openraft::{
     AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
     StorageIOError, StoredMembership,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -72,7 +73,7 @@ impl Machine {
 
     /// Publishes the applied state to its watchers, with the index and the leadership term of the last log entry.
     fn publish_applied(&self) {
-        let state = self.state();
+        let state = self.state.lock();
         let applied = Applied {
             cluster: Arc::new(state.cluster.clone()),
             index: state.last.map_or(0, |last| last.index),
@@ -83,10 +84,6 @@ impl Machine {
         };
         // Send under the lock, so that updates stay in order.
         self.applied.send_replace(applied);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn meta(state: &State) -> SnapshotMeta<NodeId, Member> {
@@ -120,7 +117,7 @@ impl RaftStateMachine<Types> for Machine {
     async fn applied_state(
         &mut self,
     ) -> Result<(Option<LogId>, StoredMembership<NodeId, Member>), StorageError> {
-        let state = self.state();
+        let state = self.state.lock();
         Ok((state.last, state.membership.clone()))
     }
 
@@ -132,7 +129,7 @@ impl RaftStateMachine<Types> for Machine {
     {
         let mut results = Vec::new();
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             for entry in entries {
                 state.last = Some(entry.log_id);
                 let result = match entry.payload {
@@ -172,7 +169,7 @@ impl RaftStateMachine<Types> for Machine {
 
         let bytes = serde_json::to_vec(&state).map_err(storage_error)?;
         self.snapshots.save(bytes).await.map_err(storage_error)?;
-        *self.state() = state;
+        *self.state.lock() = state;
         self.publish_applied();
         Ok(())
     }
@@ -187,7 +184,7 @@ impl RaftStateMachine<Types> for Machine {
 
 impl RaftSnapshotBuilder<Types> for Machine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
-        let state = self.state().clone();
+        let state = self.state.lock().clone();
         let bytes = serde_json::to_vec(&state).map_err(storage_error)?;
         self.snapshots.save(bytes.clone()).await.map_err(storage_error)?;
         let meta = Self::meta(&state);

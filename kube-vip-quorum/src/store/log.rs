@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, OptionalSend, RaftLogReader, StorageIOError};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -152,7 +153,7 @@ impl LogStore {
 
     /// The vote on disk.
     pub fn vote(&self) -> Option<Vote> {
-        self.state().vote
+        self.state.lock().vote
     }
 
     pub(super) fn close(&self) {
@@ -162,10 +163,6 @@ impl LogStore {
     /// The error that stopped the log writer, if any.
     pub fn failure(&self) -> Option<String> {
         self.writer.failure()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn append_record(&self, record: &Record) -> io::Result<()> {
@@ -194,7 +191,7 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
-        Ok(self.state().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        Ok(self.state.lock().entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 }
 
@@ -202,7 +199,7 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        let state = self.state();
+        let state = self.state.lock();
         let last = state.entries.values().next_back().map(|entry| entry.log_id);
         Ok(LogState { last_purged_log_id: state.purged, last_log_id: last.or(state.purged) })
     }
@@ -214,7 +211,7 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let written = self.append_record(&Record::Vote(*vote)).await;
         written.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?;
-        self.state().vote = Some(*vote);
+        self.state.lock().vote = Some(*vote);
         Ok(())
     }
 
@@ -235,7 +232,7 @@ impl RaftLogStorage<Types> for LogStore {
     {
         let mut payloads = Vec::new();
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             for entry in entries {
                 payloads.push(to_json(&Record::Entry(entry.clone())));
                 state.entries.insert(entry.log_id.index, entry);
@@ -249,14 +246,14 @@ impl RaftLogStorage<Types> for LogStore {
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
         let record = Record::Truncate { since: since.index };
         self.append_record(&record).await.map_err(|error| storage_error(&error))?;
-        self.state().truncate(since.index);
+        self.state.lock().truncate(since.index);
         Ok(())
     }
 
     /// Removes the entries up to and including `upto`, which a snapshot covers, and rewrites the log file without them.
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         let payloads = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.purge(upto);
             // Serialize what remains as the records of a new file, whose header names this node.
             state.payloads(self.node)

@@ -21,10 +21,11 @@ mod tests;
 mod writer;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use self::files::Files;
@@ -101,7 +102,7 @@ impl Store {
     }
 
     pub fn node(&self) -> NodeId {
-        self.identity().node
+        self.identity.lock().node
     }
 
     /// Path of the state directory.
@@ -111,7 +112,7 @@ impl Store {
 
     /// The cluster that this host belongs to, if it belongs to one yet.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.identity().cluster
+        self.identity.lock().cluster
     }
 
     /// Persists the cluster ID.
@@ -122,7 +123,7 @@ impl Store {
     /// The lease duration with which this host has been running, as stored in its identity file; zero if none is
     /// stored.
     pub fn lease(&self) -> Duration {
-        Duration::from_nanos(self.identity().lease)
+        Duration::from_nanos(self.identity.lock().lease)
     }
 
     /// Persists the lease duration, from which a restarted host derives how long to withhold its vote.
@@ -137,7 +138,7 @@ impl Store {
     /// Applies `change` to this host's identity, and writes it to disk. If that fails, the copy in memory stays
     /// unchanged.
     fn change_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), StoreError> {
-        let mut identity = self.identity();
+        let mut identity = self.identity.lock();
         let mut next = identity.clone();
         change(&mut next);
         write_identity(&self.files, &next)?;
@@ -162,7 +163,7 @@ impl Store {
     /// Waits for pending writes, then closes the store for all clones and unlocks the directory.
     pub fn close(&self) {
         self.log.close();
-        self.snapshots.current().closed = true;
+        self.snapshots.current.lock().closed = true;
         self.files.unlock();
     }
 
@@ -171,16 +172,12 @@ impl Store {
         self.close();
         self.files.discard()
     }
-
-    fn identity(&self) -> MutexGuard<'_, Identity> {
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Snapshots {
     /// Returns the serialized form of the latest snapshot, if there is one.
     pub(crate) fn last(&self) -> Option<Vec<u8>> {
-        self.current().bytes.clone()
+        self.current.lock().bytes.clone()
     }
 
     /// Persists a snapshot, then makes it the current one.
@@ -196,16 +193,12 @@ impl Snapshots {
 
     /// Writes a snapshot to disk, and then makes it the current one. Fails if the store has been closed.
     fn save_blocking(&self, bytes: Vec<u8>) -> anyhow::Result<()> {
-        let mut current = self.current();
+        let mut current = self.current.lock();
         ensure!(!current.closed, "the state directory has been closed");
 
         self.files.replace(SNAPSHOT, &record::encode(0, &bytes))?;
         current.bytes = Some(bytes);
         Ok(())
-    }
-
-    fn current(&self) -> MutexGuard<'_, Current> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

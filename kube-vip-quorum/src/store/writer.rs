@@ -2,8 +2,10 @@
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
+
+use parking_lot::Mutex;
 
 use super::files::{Files, StoreError, io_error};
 use super::{LOG, record};
@@ -85,13 +87,13 @@ impl Writer {
         let _ = flushed.recv();
 
         // The writer thread refuses all jobs once a failure is set.
-        let mut failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failure = self.failure.lock();
         failure.get_or_insert_with(|| "the state directory has been closed".to_owned());
     }
 
     /// The error that stopped the writer, if any.
     pub(super) fn failure(&self) -> Option<String> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.failure.lock().clone()
     }
 
     /// Queues a job for the writer thread. If that has stopped, the job's callback gets an error at once.
@@ -128,7 +130,7 @@ impl Worker {
     /// Fails if an earlier write failed. The kernel may have dropped its dirty pages, so a later successful `fsync`
     /// would prove nothing.
     fn check_not_failed(&self) -> io::Result<()> {
-        match &*self.failure.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.failure.lock() {
             Some(failure) => Err(io::Error::other(failure.clone())),
             None => Ok(()),
         }
@@ -137,7 +139,7 @@ impl Worker {
     /// Records a write error, so that all later writes fail too, and returns it as an I/O error.
     fn record_failure(&self, error: &StoreError) -> io::Error {
         let text = error.to_string();
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(text.clone());
+        *self.failure.lock() = Some(text.clone());
         io::Error::other(text)
     }
 

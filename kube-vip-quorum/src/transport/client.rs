@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::panic::{RefUnwindSafe, UnwindSafe};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -86,10 +86,6 @@ pub struct Client {
     target: Arc<Target>,
     runtime: Handle,
 }
-
-// As in version 0.1. A panic leaves no lane half started.
-impl UnwindSafe for Client {}
-impl RefUnwindSafe for Client {}
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -176,7 +172,7 @@ impl Client {
     /// Returns the `Hello` with which the peer identified itself when this client last met it in a successful
     /// handshake.
     pub fn met(&self) -> Option<Hello> {
-        lock(&self.target.peer_hello).clone()
+        self.target.peer_hello.lock().clone()
     }
 
     /// The request queue of a lane, which is one of this client's connections to the peer. The lane's task is started
@@ -253,7 +249,7 @@ impl Target {
 
         let is_expected = self.node.is_none_or(|node| node == peer.node);
         let name = peer.name.clone();
-        *lock(&self.peer_hello) = Some(peer);
+        *self.peer_hello.lock() = Some(peer);
         if is_expected { Ok((reader, writer)) } else { Err(ConnectFailure::WrongNode { name }) }
     }
 
@@ -298,7 +294,7 @@ async fn run_connection(
     }
 
     // The requests that are still open will get no response.
-    for caller in std::mem::take(&mut *lock(&pending)).into_values() {
+    for caller in std::mem::take(&mut *pending.lock()).into_values() {
         let _ = caller.send(Err(CallError::Broken));
     }
 }
@@ -307,8 +303,8 @@ async fn run_connection(
 /// Returns when reading fails.
 async fn read_responses(reader: &mut Reader, pending: &Pending, last_message_at: &Mutex<Instant>) {
     while let Ok(message) = reader.next().await {
-        *lock(last_message_at) = Instant::now();
-        let mut pending = lock(pending);
+        *last_message_at.lock() = Instant::now();
+        let mut pending = pending.lock();
         // The peer should send only responses here. Any other kind of message drops the request's channel, so that the
         // call fails as `Broken`.
         if let Some(caller) = pending.remove(&message.number)
@@ -338,14 +334,14 @@ async fn write_requests(
         if let Some(job) = next_job.take() {
             request_number += 1;
             let message = Message { kind: job.kind, number: request_number, body: job.body };
-            lock(pending).insert(request_number, job.response_sender);
+            pending.lock().insert(request_number, job.response_sender);
             if writer.send(&message).await.is_err() {
                 return;
             }
         }
 
-        let last_message_at = *lock(last_message_at);
-        let has_open_requests = !lock(pending).is_empty();
+        let last_message_at = *last_message_at.lock();
+        let has_open_requests = !pending.lock().is_empty();
         waiting_since = if has_open_requests {
             Some(response_timeout_start(waiting_since, last_message_at))
         } else {
@@ -392,8 +388,4 @@ fn next_deadline(
         None => now + IDLE_TIMEOUT,
     };
     (now < deadline).then_some(deadline)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,9 +2,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -82,7 +83,7 @@ impl Reader {
             sealed = read_block(&mut self.stream, MAX_CHUNK) => sealed?,
             () = self.credential.revoked() => return Err(HandshakeError::Secret.into()),
         };
-        let chunk = lock(&self.session).open(&sealed)?;
+        let chunk = self.session.lock().open(&sealed)?;
         Ok(self.assembler.push(&chunk)?)
     }
 }
@@ -93,7 +94,7 @@ impl Writer {
     pub(super) async fn send(&mut self, message: &Message) -> Result<(), ConnectionError> {
         let mut bytes = Vec::new();
         for chunk in message.chunks()? {
-            let sealed = lock(&self.session).seal(&chunk)?;
+            let sealed = self.session.lock().seal(&chunk)?;
             bytes.extend_from_slice(&with_length_prefix(&sealed));
         }
 
@@ -179,10 +180,6 @@ pub(super) fn prepare(stream: &TcpStream) -> io::Result<()> {
         .with_retries(3);
     socket.set_tcp_keepalive(&keepalive)?;
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
-}
-
-fn lock(session: &Mutex<Session>) -> std::sync::MutexGuard<'_, Session> {
-    session.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Prepends the length of `bytes` as a big-endian `u16`.

@@ -2,9 +2,10 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// Resource limits for incoming connections.
@@ -76,7 +77,7 @@ impl HandshakeLimiter {
     /// Handshakes are limited per address, and for all unknown addresses together. At a limit, the oldest handshake of
     /// that group is aborted, so the new one always gets a permit.
     pub(super) fn enter(self: &Arc<Self>, address: IpAddr, known: bool) -> Permit {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         let Waiting { permits, last_number } = &mut *waiting;
         let limit_per_address = self.limits.half_open_each;
         evict_oldest_if_full(permits, limit_per_address, |entry| entry.address == address);
@@ -91,10 +92,6 @@ impl HandshakeLimiter {
         let (keep_alive, revoked) = oneshot::channel();
         permits.push(PermitEntry { number, address, known, _keep_alive: keep_alive });
         Permit { limiter: Arc::clone(self), number, revoked }
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -121,7 +118,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.limiter.waiting().permits.retain(|entry| entry.number != self.number);
+        self.limiter.waiting.lock().permits.retain(|entry| entry.number != self.number);
     }
 }
 
@@ -155,6 +152,6 @@ mod tests {
         let _more = [(); 2].map(|()| gate.enter(address(1), true));
         assert!(is_lost(&mut peer[0]) && !is_lost(&mut peer[1]));
         drop((peer, strangers));
-        assert_eq!(gate.waiting().permits.len(), 3);
+        assert_eq!(gate.waiting.lock().permits.len(), 3);
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use blake2::{Blake2s256, Digest as _};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use snow::Keypair;
 use snow::error::InitStage;
@@ -114,17 +115,17 @@ impl Keys {
 
     /// Sets the list of trusted peers, replacing the previous one.
     pub fn list(&self, hosts: TrustedKeys) {
-        *self.trusted_peers() = hosts;
+        *self.trusted_peers.lock() = hosts;
     }
 
     /// The public key of a trusted peer.
     pub(super) fn of(&self, node: NodeId) -> Option<PublicKey> {
-        self.trusted_peers().get(&node).map(|(_, key)| *key)
+        self.trusted_peers.lock().get(&node).map(|(_, key)| *key)
     }
 
     /// Whether `key` is the trusted key for the node ID and name in `hello`.
     pub(super) fn is_trusted(&self, key: &[u8], hello: &Hello) -> bool {
-        let trusted_peers = self.trusted_peers();
+        let trusted_peers = self.trusted_peers.lock();
         trusted_peers
             .get(&hello.node)
             .is_some_and(|(name, known)| known.bytes() == key && *name == hello.name)
@@ -132,10 +133,6 @@ impl Keys {
 
     pub(super) fn private(&self) -> &[u8] {
         &self.own.private
-    }
-
-    fn trusted_peers(&self) -> MutexGuard<'_, TrustedKeys> {
-        self.trusted_peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -59,7 +59,6 @@ impl Secret {
     }
 
     /// The pre-shared key of the handshake.
-    #[doc(hidden)]
     pub fn bytes(&self) -> &[u8; LENGTH] {
         &self.0
     }

@@ -32,17 +32,13 @@ fn recognize(name: &str) -> Option<&'static str> {
 
 impl Annotations {
     /// The field manager of the load balancer status, unless that is `kube-vip`.
-    #[doc(hidden)]
     pub const STATUS_MANAGER: &str = "status manager";
 
     /// The condition of a Service that is left to another load balancer.
-    #[doc(hidden)]
     pub const LEFT_REASON: &str = "left reason";
-    #[doc(hidden)]
     pub const LEFT_MESSAGE: &str = "left message";
 
     /// The key of an annotation that only the service proxy implements.
-    #[doc(hidden)]
     pub const PROXY_FEATURE: &str = "proxy feature";
 
     /// The value of the annotation `name`, given without its prefix.
@@ -57,7 +53,6 @@ impl Annotations {
     }
 
     /// The names and values of boolean annotations that are neither true nor false.
-    #[doc(hidden)]
     pub fn invalid_switches(&self) -> impl Iterator<Item = (&str, &str)> {
         let all = self.0.iter().map(|(name, text)| (*name, &**text));
         all.filter(|(name, text)| TABLE.contains(&(name, Kind::Switch)) && boolean(text).is_none())

@@ -18,7 +18,6 @@ pub struct Backend {
 impl Backend {
     /// Whether this backend is only a placeholder for a Kubernetes endpoint that is neither ready nor draining. Port 0
     /// with weight 0 marks such a placeholder.
-    #[doc(hidden)]
     pub fn is_unready(&self) -> bool {
         self.port == 0 && self.weight == 0
     }

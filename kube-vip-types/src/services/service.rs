@@ -43,7 +43,6 @@ pub struct Service {
 
 impl Service {
     /// Whether `kube-vip.io/loadbalancerIPs` is set.
-    #[doc(hidden)]
     pub fn has_own_addresses(&self) -> bool {
         self.annotations.get("loadbalancerIPs").is_some_and(|text| !text.trim().is_empty())
     }

@@ -8,8 +8,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
+use super::host_requests;
 use super::status::{self, HostConditions, Reader, Snapshot};
-use super::{diagnose, host_requests};
 use crate::agent::state::State;
 use crate::status::{Answer, HttpQuery, MAX_QUICK_SERVICES, Overview, Reply, Request, offload};
 
@@ -26,7 +26,6 @@ pub(super) async fn reply(
         Request::Service(name) => Reply::Now(service_status(reader, &name).await),
         // The liveness probe asks for how long the main loop has been silent.
         Request::Silence => Reply::Now(Answer::Silence(heartbeat.borrow().elapsed())),
-        Request::Diagnose => Reply::Later(Box::pin(findings(reader.clone()))),
         Request::Order(command) => match admin_client {
             Some(admin_client) => submit_to_quorum(admin_client, command),
             None => Reply::Now(run_without_quorum(reader, &command).await),
@@ -50,11 +49,6 @@ async fn service_status(reader: &Reader, name: &str) -> Answer {
         Ok(status) => Answer::Status(Box::new(status)),
         Err(error) => Answer::Refused(error.to_string()),
     }
-}
-
-async fn findings(reader: Reader) -> Answer {
-    let conditions = diagnose::diagnose_agent(&reader).await;
-    Answer::Findings(conditions.into_iter().map(Into::into).collect())
 }
 
 /// Carries out an admin command on this host alone. VRRP supports `move` and `drain`. A host that announces routes

@@ -28,7 +28,7 @@ async fn reply(request: Request) -> Reply {
     Reply::Now(match request {
         // The liveness probe asks for the time since the last heartbeat.
         Request::Silence => Answer::Silence(Duration::ZERO),
-        Request::Status | Request::Service(_) | Request::Order(_) | Request::Diagnose => {
+        Request::Status | Request::Service(_) | Request::Order(_) => {
             Answer::Refused(REASON.to_owned())
         }
     })

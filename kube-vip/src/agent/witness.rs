@@ -142,9 +142,6 @@ fn reply(
         Request::Service(_) => Answer::Refused("a witness has no Services".to_owned()),
         // The liveness probe asks for how long the main loop has been silent.
         Request::Silence => Answer::Silence(heartbeat.elapsed()),
-        Request::Diagnose => {
-            Answer::Findings(conditions(status).into_iter().map(Into::into).collect())
-        }
         Request::Order(command) => return requests::submit_to_quorum(admin_client, command),
     };
     Reply::Now(answer)

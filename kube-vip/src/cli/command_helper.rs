@@ -1,11 +1,12 @@
 //! `kube-vip command-helper`: the systemd unit's process for `privilegedCommands`.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use nix::sys::stat::{Mode, umask};
+use parking_lot::Mutex;
 use tokio::net::UnixListener;
 
 use super::flags::file_with_environment;
@@ -64,7 +65,7 @@ async fn serve(origin: Origin, config: Config) -> Result<()> {
         let known_configs = Arc::clone(&known_configs);
         let origin = origin.clone();
         tokio::spawn(helper::answer(stream, move |command| {
-            let mut known_configs = known_configs.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known_configs = known_configs.lock();
             authorize(command, &mut known_configs, &origin)
         }));
     }

@@ -124,7 +124,7 @@ impl StatusCommand {
             (_, service) => Brief::whole(status::fetch_service(dir, instance, service)?),
         };
 
-        // Fetch the details of the status's warnings. An error is ignored, because an older agent refuses this request.
+        // Fetch the details of the status's warnings. The status is shown without them too.
         let mut warnings = None;
         if !brief.status.warnings.is_empty() {
             let scope = Scope::Warnings { service: self.service.clone() };

@@ -97,7 +97,7 @@ fn send_updates(
 
 /// Fetches the agent's current counters and problems.
 fn sample(instance: &str) -> Result<Sample, RequestError> {
-    // An older agent, or a witness, may list no conditions.
+    // A witness may list no conditions.
     let conditions =
         status::fetch_conditions(&run_dir(), instance, Scope::Known).unwrap_or_default();
     let status = status::fetch(&run_dir(), instance)?;

@@ -4,14 +4,13 @@
 //! bound for another host, so that only a local backend's kernel sees anything: a SYN, and then a reset.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use kube_vip_common::handshake::LOOPBACK_ETHERTYPE;
 use kube_vip_common::mark::DEFAULT_TTL;
+use parking_lot::Mutex;
 
 use super::Port;
 use crate::linux::frames::{self, RST, SYN, TCP, UDP};
@@ -120,7 +119,7 @@ pub(super) fn run(
         return Ok(Vec::new());
     }
 
-    let _guard = TABLE_IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = TABLE_IN_USE.lock();
     let mut trace = Trace::new(table_name, attempts);
 
     let events = TraceEvents::open()?;
@@ -254,18 +253,12 @@ struct Trace<'a> {
 impl<'a> Trace<'a> {
     /// Prepares a trace of `attempts`, with a random marker to identify its packets and a random first source port.
     fn new(table: &'a str, attempts: &'a [Attempt]) -> Self {
-        /// The first source port is in 32768..49152, so that those of all attempts fit above it.
-        const LOWEST_PORT: u16 = 0x8000;
-        const RANDOM_PORT_BITS: u32 = 14;
-
-        // The marker takes the low bits of the random number, and the port the high bits.
-        let random = RandomState::new().hash_one(0);
-        let port_offset = (random >> (u64::BITS - RANDOM_PORT_BITS)) as u16;
         Self {
             table,
             attempts,
-            marker: random as u32,
-            first_port: LOWEST_PORT + port_offset,
+            marker: fastrand::u32(..),
+            // The ports of all attempts must fit above it.
+            first_port: fastrand::u16(0x8000..0xc000),
             outcomes: vec![Outcome::Unseen; attempts.len()],
             packets: BTreeMap::new(),
         }

@@ -5,11 +5,12 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use kube_vip_quorum::node::BootstrapProbe;
+use parking_lot::Mutex;
 
 use crate::config::Config;
 use crate::linux::prober::Prober;
@@ -34,12 +35,12 @@ pub(super) struct LastClaim {
 impl LastClaim {
     pub(super) fn record(&self, claim: &Claim) {
         let now = Instant::now();
-        *self.shared.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, claim.clone()));
+        *self.shared.lock() = Some((now, claim.clone()));
     }
 
     /// The VIP and the MAC address of the last announcement by another host, if it has arrived since `start`.
     fn since(&self, start: Instant) -> Option<(IpAddr, Mac)> {
-        let last_claim = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_claim = self.shared.lock();
         match &*last_claim {
             Some((time, claim)) if *time >= start => Some((claim.address, claim.mac)),
             _ => None,

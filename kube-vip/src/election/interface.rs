@@ -27,7 +27,6 @@ pub trait Election: Send + Sync {
     fn standings(&self, config: &Config) -> VipRoles;
 
     /// The addresses that have left the configuration, but that another agent still answers for.
-    #[doc(hidden)]
     fn departed_vips(&self) -> BTreeSet<IpAddr> {
         BTreeSet::new()
     }
@@ -48,7 +47,6 @@ pub trait Election: Send + Sync {
     fn set_unreachable(&mut self, _checks: BTreeSet<Check>) {}
 
     /// Sets the peers that have stopped answering, although their agents may still count as connected.
-    #[doc(hidden)]
     fn set_silent_peers(&mut self, _peers: BTreeSet<String>) {}
 
     /// Sets whether other hosts are preferred as owners.
@@ -58,11 +56,9 @@ pub trait Election: Send + Sync {
     fn set_placement(&mut self, _placement: Placement) {}
 
     /// Sets the Leases whose move would end connections, and how long their owner may be silent.
-    #[doc(hidden)]
     fn set_move_costs(&mut self, _costs: MoveCosts, _failover_delay: Duration) {}
 
     /// Exempts the Leases whose move would end connections from the handover, because the agent may soon be back.
-    #[doc(hidden)]
     fn expect_restart(&mut self, _config: &Config) {}
 
     /// Whether some host has checked a VIP for conflicts; `None` if the election keeps no such record.

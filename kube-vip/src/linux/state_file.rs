@@ -41,7 +41,6 @@ pub(crate) struct StateFile {
 
 /// Why a state file cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub(crate) enum StateFileError {
     #[error("it does not exist")]
     Missing,

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
 use kube_vip_kubernetes::nodes::Node;
 use kube_vip_quorum::transport::PublicKey;
@@ -19,6 +20,9 @@ pub(crate) struct PeerAnnotation {
     /// The Node's internal addresses, as they were before the kubelet reported a VIP instead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) internal: Vec<IpAddr>,
+    /// The node's subnets, and its routers as single addresses. Whichever agent admits a Service needs them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) networks: Vec<IpNet>,
     /// The key that signs its claims to Leases; `None` if it sends none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claims: Option<String>,
@@ -47,17 +51,16 @@ pub(crate) fn link_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     Some(annotation.addresses)
 }
 
+/// The subnets and routers that a node's agent for Services has published.
+pub(crate) fn networks(node: &Node) -> Vec<IpNet> {
+    let Some(text) = node.peers.get(SERVICES_PEER) else { return Vec::new() };
+    serde_json::from_str::<PeerAnnotation>(text).map(|parsed| parsed.networks).unwrap_or_default()
+}
+
 /// Returns the Node's internal addresses as its agent has saved them in an annotation, before the kubelet reported a
 /// VIP instead. The list is empty without a valid annotation.
 pub(crate) fn node_addresses(node: &Node) -> Vec<IpAddr> {
     let agent_annotations = &node.peers;
     let Some(text) = agent_annotations.get(SERVICES_PEER) else { return Vec::new() };
     serde_json::from_str::<PeerAnnotation>(text).map(|parsed| parsed.internal).unwrap_or_default()
-}
-
-/// Whether the node's agent for Services sends no claims: the messages in which an agent tells the others that it holds
-/// a Lease. Agents of the first releases send none.
-pub(crate) fn sends_no_claims(node: &Node) -> bool {
-    let Some(text) = node.peers.get(SERVICES_PEER) else { return false };
-    serde_json::from_str::<PeerAnnotation>(text).is_ok_and(|parsed| parsed.claims.is_none())
 }

@@ -16,12 +16,6 @@ const FIRST_ENTRIES: usize = 256;
 /// The group, for [`shorten_list`], of the notable entries that need not be told apart.
 const SHARED_GROUP: &str = "";
 
-/// Not a variant of [`Request`](super::Request), because released callers match on that exhaustively.
-#[derive(Serialize, Deserialize)]
-pub(super) struct BriefRequest {
-    pub(super) brief: (),
-}
-
 /// A status with all VIPs, but only some Services and frontends.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Brief {

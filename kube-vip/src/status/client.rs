@@ -12,13 +12,13 @@ use nix::sys::socket::sockopt::PeerCredentials;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::brief::{Brief, BriefRequest};
-use super::condition::{Condition, ConditionsRequest, ConditionsResponse, Scope};
-use super::host::{HostCommand, HostRequest, HostResponse, ServerReport};
+use super::brief::Brief;
+use super::condition::{Condition, ConditionsResponse, Scope};
+use super::host::{HostCommand, HostResponse, ServerReport};
 use super::model::Status;
-use super::request::{Answer, Request};
+use super::request::{Answer, AnyRequest, Request};
 use super::socket::{IO_TIMEOUT, path};
-use super::steps::{Step, StepsRequest, StepsResponse};
+use super::steps::{Step, StepsResponse};
 
 /// An admin command may have to wait for an election and a membership change.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
@@ -69,18 +69,16 @@ pub(crate) fn fetch(dir: &Path, instance: &str) -> Result<Status, RequestError> 
     fetch_service(dir, instance, None)
 }
 
-/// Fetches the shortened status that the tables of `kube-vip status` need. An older agent cannot shorten it, and is
-/// asked for the whole status instead.
+/// Fetches the shortened status that the tables of `kube-vip status` need.
 pub(crate) fn fetch_brief(dir: &Path, instance: &str) -> Result<Brief, RequestError> {
-    match round_trip(dir, instance, &BriefRequest { brief: () }, IO_TIMEOUT, parse_brief)? {
+    match round_trip(dir, instance, &AnyRequest::Brief(()), IO_TIMEOUT, parse_brief)? {
         Some(brief) => Ok(brief),
-        // The agent has refused, perhaps because it is older.
+        // A status that is short anyway, or a refusal, comes as an `Answer`.
         None => fetch(dir, instance).map(Brief::whole),
     }
 }
 
-/// Parses the response to a request for the shortened status. Returns `None` if it is valid JSON of another type, such
-/// as a refusal.
+/// Returns `None` for valid JSON of another type.
 fn parse_brief(answer: ResponseReader) -> serde_json::Result<Option<Brief>> {
     match parse(answer) {
         Ok(brief) => Ok(Some(brief)),
@@ -137,54 +135,34 @@ pub(crate) fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(
     }
 }
 
-/// Asks a running instance to diagnose its host, network and cluster, and returns the problems that it finds.
-pub(crate) fn fetch_findings(
-    dir: &Path,
-    instance: &str,
-) -> Result<Vec<super::Finding>, RequestError> {
-    match send_request(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
-        Answer::Findings(findings) => Ok(findings),
-        answer => Err(unexpected_response(dir, instance, answer)),
-    }
-}
-
-/// Fetches an instance's conditions (its current problems) within `scope`. If an older agent refuses the request for
-/// probed conditions, its `doctor` findings are fetched and converted instead.
+/// Fetches an instance's conditions (its current problems) within `scope`.
 pub(crate) fn fetch_conditions(
     dir: &Path,
     instance: &str,
     scope: Scope,
 ) -> Result<Vec<Condition>, RequestError> {
-    let request = ConditionsRequest { conditions: scope };
+    let request = AnyRequest::Conditions(scope);
     match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, parse)? {
         ConditionsResponse::Conditions(conditions) => Ok(conditions),
-        ConditionsResponse::Refused(_) if request.conditions == Scope::Probed => {
-            Ok(fetch_findings(dir, instance)?.into_iter().map(Condition::from).collect())
-        }
         ConditionsResponse::Refused(reason) => Err(RequestError::Refused(reason)),
     }
 }
 
 /// Asks a running instance to diagnose the Service or load balancer `name`, and returns the result of each step that a
-/// connection to it must pass. If the agent is too old to parse the request, its refusal is reworded.
+/// connection to it must pass.
 pub(crate) fn fetch_steps(
     dir: &Path,
     instance: &str,
     name: &str,
 ) -> Result<Vec<Step>, RequestError> {
-    let request = StepsRequest { steps: name.to_owned() };
+    let request = AnyRequest::Steps(name.to_owned());
     match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, serde_json::from_reader)? {
         StepsResponse::Steps(steps) => Ok(steps),
-        StepsResponse::Refused(reason) if reason.contains("unknown variant `steps`") => {
-            let reason = "this agent is too old to follow a Service; upgrade it, or omit the name";
-            Err(RequestError::Refused(reason.to_owned()))
-        }
         StepsResponse::Refused(reason) => Err(RequestError::Refused(reason)),
     }
 }
 
-/// Sends a command to an agent that runs outside Kubernetes, and waits as long as that command may take. If the agent
-/// is too old to parse it, its refusal is reworded.
+/// Sends a command to an agent that runs outside Kubernetes, and waits as long as that command may take.
 pub(crate) fn host_command(
     dir: &Path,
     instance: &str,
@@ -196,12 +174,7 @@ pub(crate) fn host_command(
         HostCommand::Upgrade => UPGRADE_TIMEOUT,
     };
 
-    match round_trip(dir, instance, &HostRequest { host: command }, timeout, parse)? {
-        HostResponse::Refused(reason) if reason.contains("unknown variant `host`") => {
-            Ok(HostResponse::Refused("the running agent is too old for this command".to_owned()))
-        }
-        response => Ok(response),
-    }
+    round_trip(dir, instance, &AnyRequest::Host(command), timeout, parse)
 }
 
 /// Fetches the state of the backend servers of an agent outside Kubernetes. The report is empty for a Kubernetes node,
@@ -221,7 +194,7 @@ pub(crate) fn fetch_servers(dir: &Path, instance: &str, status: &Status) -> Serv
 fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestError {
     match answer {
         Answer::Refused(why) => RequestError::Refused(why),
-        Answer::Status(_) | Answer::Silence(_) | Answer::Ordered(_) | Answer::Findings(_) => {
+        Answer::Status(_) | Answer::Silence(_) | Answer::Ordered(_) => {
             let why = "unexpected response type".to_owned();
             RequestError::Broken { path: path(dir, instance), why }
         }

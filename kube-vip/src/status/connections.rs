@@ -1,8 +1,9 @@
 //! Limits concurrent HTTP connections, evicting idle ones so that they cannot block new clients.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
@@ -64,11 +65,11 @@ impl Connections {
 
 impl IdleSince {
     fn get(&self) -> Option<Instant> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     fn set_idle_since(&self, since: Option<Instant>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        *self.0.lock() = since;
     }
 
     /// Marks the connection as busy until `answer` completes.

@@ -10,7 +10,6 @@ use super::{Code, Condition, Finding, FrontendStatus};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ConnectionStatus {
     /// `None` unless this host has delivered a connection to the backend, or translated one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -30,7 +29,6 @@ pub struct ConnectionStatus {
 
 /// The outcomes of handshakes since the agent started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HandshakeStatus {
     /// Completed handshakes, and UDP flows with a reply.
     pub accepted: u64,

@@ -9,12 +9,6 @@ use serde::{Deserialize, Serialize};
 use super::columns::{Cell, Style, Table, not_ready, ready};
 use crate::text::quote;
 
-/// Not a variant of [`Request`](super::Request), because released callers match on that exhaustively.
-#[derive(Serialize, Deserialize)]
-pub(super) struct HostRequest {
-    pub(super) host: HostCommand,
-}
-
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum HostCommand {

@@ -311,7 +311,7 @@ impl Handler {
             }
             (path, Endpoints::Public) if path.starts_with("/ui") => text_response(
                 StatusCode::FORBIDDEN,
-                "only local clients may see this page: use `kubectl port-forward`, or set prometheusDetails\n",
+                "only local clients may see this page: use `kubectl port-forward` or `ssh -L`, or set prometheusDetails\n",
             ),
             (path, Endpoints::All) if path.starts_with("/ui") => {
                 let mut page = self.status_page(request).await;

@@ -25,7 +25,6 @@ pub struct KubernetesStatus {
 
 /// Whether the API server is unreachable, and what that does to ownership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct OutageStatus {
     /// For how long the agent has run without the API server; `None` while it answers.
     pub seconds: Option<u64>,
@@ -46,7 +45,6 @@ pub struct OutageStatus {
 /// The sign that an outage may affect only this host. The other agents then take over its addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum OutageScope {
     /// This host hears no other agent, and owns no address.
     CutOff,
@@ -56,7 +54,6 @@ pub enum OutageScope {
 
 /// How long the owner of a Lease may be silent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct FailoverDelay {
     /// `NAMESPACE/NAME`.
     pub lease: String,
@@ -80,7 +77,6 @@ impl fmt::Display for FailoverDelay {
 /// What decides ownership while Leases cannot be renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum OutageRule {
     /// The only agent keeps its addresses.
     Alone,

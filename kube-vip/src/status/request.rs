@@ -6,7 +6,8 @@ use std::time::Duration;
 use kube_vip_quorum::node::{AdminCommand, AdminError};
 use serde::{Deserialize, Serialize};
 
-use super::finding::Finding;
+use super::condition::Scope;
+use super::host::HostCommand;
 use super::model::Status;
 use super::stream::LongStatus;
 
@@ -20,8 +21,19 @@ pub(crate) enum Request {
     Silence,
     /// An admin command for the quorum leader.
     Order(AdminCommand),
-    /// Runs the checks of `kube-vip doctor`.
-    Diagnose,
+}
+
+/// A request of any kind. Those beside a basic [`Request`] have response types of their own.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum AnyRequest {
+    Brief(()),
+    /// The steps that a connection to this Service or load balancer must pass.
+    Steps(String),
+    Conditions(Scope),
+    Host(HostCommand),
+    #[serde(skip)]
+    Basic(Request),
 }
 
 /// The response to a [`Request`].
@@ -35,7 +47,6 @@ pub(crate) enum Answer {
     Ordered(Result<(), AdminError>),
     /// The request was rejected for this reason.
     Refused(String),
-    Findings(Vec<Finding>),
 }
 
 /// An immediate, deferred or streamed response.

@@ -14,11 +14,11 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::brief::{Brief, BriefRequest};
-use super::condition::{ConditionsRequest, ConditionsResponse, Scope};
-use super::host::{HostCommand, HostRequest, Responder};
-use super::request::{Answer, Reply, Request};
-use super::steps::{StepsRequest, StepsResponse};
+use super::brief::Brief;
+use super::condition::{ConditionsResponse, Scope};
+use super::host::{HostCommand, Responder};
+use super::request::{Answer, AnyRequest, Reply, Request};
+use super::steps::StepsResponse;
 use crate::linux::run_dir;
 
 pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -149,19 +149,19 @@ impl AgentSocket {
                     AnyRequest::Basic(request) => {
                         tasks.spawn(send_reply(stream, reply(request).await));
                     }
-                    AnyRequest::BriefStatus => {
+                    AnyRequest::Brief(()) => {
                         tasks.spawn(send_brief(stream, reply(Request::Status).await));
                     }
-                    AnyRequest::Conditions(ConditionsRequest { conditions: scope }) => {
+                    AnyRequest::Conditions(scope) => {
                         let response = list_conditions(scope);
                         tasks.spawn(async move { send(stream, response.await).await });
                     }
-                    AnyRequest::Host(HostRequest { host: command }) => {
+                    AnyRequest::Host(command) => {
                         if let Ok(stream) = stream.into_std() {
                             tasks.spawn(run_host_command(command, Responder(stream)));
                         }
                     }
-                    AnyRequest::Steps(StepsRequest { steps: service_name }) => {
+                    AnyRequest::Steps(service_name) => {
                         let response = diagnose_service(service_name);
                         tasks.spawn(async move { send(stream, response.await).await });
                     }
@@ -174,41 +174,14 @@ impl AgentSocket {
     }
 }
 
-/// A request of any kind that the control socket accepts.
-enum AnyRequest {
-    Basic(Request),
-    BriefStatus,
-    Steps(StepsRequest),
-    Conditions(ConditionsRequest),
-    Host(HostRequest),
-}
-
-impl AnyRequest {
-    /// Parses a request line by trying each kind of request in turn. The basic [`Request`] comes last, so its error is
-    /// the one returned if none fits.
-    fn parse(line: &str) -> serde_json::Result<Self> {
-        if let Ok(request) = serde_json::from_str::<StepsRequest>(line) {
-            return Ok(Self::Steps(request));
-        }
-        if let Ok(request) = serde_json::from_str::<ConditionsRequest>(line) {
-            return Ok(Self::Conditions(request));
-        }
-        if let Ok(request) = serde_json::from_str::<HostRequest>(line) {
-            return Ok(Self::Host(request));
-        }
-        if let Ok(BriefRequest { brief: () }) = serde_json::from_str(line) {
-            return Ok(Self::BriefStatus);
-        }
-        serde_json::from_str(line).map(Self::Basic)
-    }
-}
-
 /// Reads a client's request, and queues it together with the client's stream. An invalid request is refused, and a
 /// client that sends none in time is dropped.
 async fn read_request(mut stream: UnixStream, queue: mpsc::Sender<(AnyRequest, UnixStream)>) {
     let Some(line) = read_request_line(&mut stream).await else { return };
 
-    match AnyRequest::parse(&line) {
+    match serde_json::from_str(&line)
+        .or_else(|_| serde_json::from_str(&line).map(AnyRequest::Basic))
+    {
         Ok(request) => {
             let _ = queue.send((request, stream)).await;
         }
@@ -402,7 +375,7 @@ mod tests {
         };
         let reply = async |request| match request {
             Request::Status => Reply::Now(Answer::Status(Box::new(example()))),
-            Request::Silence | Request::Service(_) | Request::Diagnose => {
+            Request::Silence | Request::Service(_) => {
                 unreachable!("nobody asks")
             }
             Request::Order(_) => {

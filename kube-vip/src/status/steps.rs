@@ -26,13 +26,6 @@ pub(crate) enum Outcome {
     Finding(Condition),
 }
 
-/// The request for the steps of a Service or load balancer. Not a variant of [`Request`](super::Request), because
-/// released callers match on that exhaustively.
-#[derive(Serialize, Deserialize)]
-pub(super) struct StepsRequest {
-    pub(super) steps: String,
-}
-
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum StepsResponse {

@@ -620,8 +620,13 @@ fn a_host_forwards_only_the_connections_that_it_balances() -> Result<()> {
         router.shell("nft delete table ip kube-vip-default.forwarding")?;
         eventually(2 * TIMEOUT, "the restored filter", expect_only_balanced)?;
 
+        router.shell("sysctl -w net.ipv4.ip_forward=1")?;
         site.n1().stop()?;
         ensure!(!router.shell("nft list tables")?.contains("forwarding"), "the filter has stayed");
+        ensure!(
+            router.shell("sysctl -n net.ipv4.conf.eth0.forwarding")?.trim() == "1",
+            "it is no router"
+        );
         Ok(())
     })
 }

@@ -113,14 +113,21 @@ fn changing_balancer(cluster: &mut Cluster) -> Result<()> {
     open.extend(hold(cluster, &service)?.into_iter().filter(|(who, _)| who.host != on_worker));
     expect_alive(&mut open).context("after the worker got an agent")?;
 
+    // kube-proxy would hide all clients' addresses, so the other nodes' Pods take over.
     cluster.services.agent("n3").stop()?;
-    cluster.expect_outside(&service, KubeProxy)?;
+    service.pods.remove(&on_worker);
+    cluster.expect_outside(&service, KubeVip)?;
     expect_alive(&mut open).context("after the worker's agent stopped")?;
 
     let [_, follower] = roles(cluster, &service)?;
     cluster.services.start_agent(follower, &[])?;
-    cluster.expect_delegation("n3")?;
-    expect_alive(&mut open).context("after a peer's agent restarted")
+    expect_alive(&mut open).context("after a peer's agent restarted")?;
+
+    // Agents that have never seen one on the worker expect none.
+    cluster.start_agents(&[])?;
+    service.pods.insert(on_worker);
+    cluster.expect_outside(&service, KubeProxy)?;
+    cluster.expect_delegation("n3")
 }
 
 fn announce_only_annotation(cluster: &mut Cluster) -> Result<()> {

@@ -16,9 +16,10 @@ use lab::{eventually, steps};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The guides' addresses and the lab's, in the order of replacement.
-const ADDRESSES: [(&str, &str); 5] = [
+const ADDRESSES: [(&str, &str); 6] = [
     ("192.168.0.100", "10.77.0.100"),
     ("192.168.0.200", "10.77.0.100"),
+    ("192.168.0.21", "10.77.0.11"),
     ("192.168.0.220", "10.77.0.120"),
     ("192.168.0.", "10.77.0.1"),
     ("10.0.0.1", "10.77.1.1"),

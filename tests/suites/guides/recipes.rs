@@ -30,17 +30,17 @@ fn the_recipes_are_served_and_the_documented_objects_are_valid() -> Result<()> {
             cluster.services.admin.apply(&with_lab_addresses(object))?;
         }
 
-        expect_tcp(cluster, "192.168.0.55:80", &ingress)?;
-        expect_tcp(cluster, "192.168.0.55:443", &ingress)?;
-        expect_tcp(cluster, "192.168.0.53:53", &dns)?;
-        expect_udp(cluster, "192.168.0.53:53", &dns)?;
-        expect_tcp(cluster, "192.168.0.52:443", &http3)?;
-        expect_udp(cluster, "192.168.0.52:443", &http3)?;
+        expect_tcp(cluster, "192.168.0.215:80", &ingress)?;
+        expect_tcp(cluster, "192.168.0.215:443", &ingress)?;
+        expect_tcp(cluster, "192.168.0.213:53", &dns)?;
+        expect_udp(cluster, "192.168.0.213:53", &dns)?;
+        expect_tcp(cluster, "192.168.0.212:443", &http3)?;
+        expect_udp(cluster, "192.168.0.212:443", &http3)?;
 
-        let mut connection = expect_tcp(cluster, "192.168.0.54:5432", &primary)?;
+        let mut connection = expect_tcp(cluster, "192.168.0.214:5432", &primary)?;
         cluster.run(&format!("kubectl label pod {primary} role-"))?;
         cluster.run(&format!("kubectl label pod {replica} role=primary"))?;
-        expect_tcp(cluster, "192.168.0.54:5432", &replica)?;
+        expect_tcp(cluster, "192.168.0.214:5432", &replica)?;
         connection.echo("still at the former primary")
     })
 }

@@ -55,7 +55,15 @@ fn an_arp_successor_is_reached_after_an_uninstall() -> Result<()> {
         let follower = if owner == "n1" { "n2" } else { "n1" };
         ensure!(cluster.agent(follower).stop()?.success());
         cluster.replace_pods()?;
-        let by_old_owner = cluster.expect_served(BEFORE_EXPIRY);
+        // Only kube-proxy could reach the follower's new Pod, and would hide the clients' addresses.
+        let by_old_owner = eventually(BEFORE_EXPIRY, "the owner's Pod", || {
+            let client = &cluster.services.client;
+            cluster.vips.iter().try_for_each(|vip| {
+                let report = client.connect(Burst::new((*vip, 80), 40))?;
+                report.expect_all(40)?;
+                report.expect_client(client.host().address_like(*vip))
+            })
+        });
 
         ensure!(cluster.agent(&owner).stop()?.success());
         let lab = &cluster.services.lab;

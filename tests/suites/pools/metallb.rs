@@ -26,6 +26,13 @@ pub(super) fn on_a_link(cluster: &mut Services) -> Result<()> {
     cluster.serve_with("outside", "web", "", "loadBalancerIP: 10.77.0.99")?;
     cluster.expect_event("outside", "AddressRefused", "no address pool contains 10.77.0.99")?;
     expect_owner(cluster, "10.77.0.99".parse()?, None)?;
+    serve(cluster, "annotated", "metallb.io/loadBalancerIPs: 10.77.0.98")?;
+    let report = lab::Reader::administrator(cluster.lab.host("c1"), &cluster.server)?
+        .types("kube-vip preflight --metallb || true")?;
+    for (name, action) in [("new", "serve"), ("outside", "refuse"), ("annotated", "refuse")] {
+        let row = report.lines().find(|line| line.contains(&format!("default/{name} ")));
+        ensure!(row.is_some_and(|row| row.contains(action)), "{name}: {report}");
+    }
     expect_counters(cluster, "main", 11, 9)?;
     dual_stack_follows_its_pools(cluster)?;
     node_address(cluster)?;

@@ -110,7 +110,8 @@ fn ports_of_the_node(cluster: &mut Services) -> Result<()> {
     cluster.run_pod("n1", "web")?;
     cluster.serve("web", "web", &format!("annotations: {{{}}}", at(&WEB.join(","))))?;
     let client = cluster.lab.host("c1");
-    let attempt = |target: SocketAddr| Attempt::to(client, target, Duration::from_secs(1));
+    // A new owner drops what may be a reply to its predecessor, so allow for a retransmission.
+    let attempt = |target: SocketAddr| Attempt::to(client, target, Duration::from_secs(2));
 
     for vip in WEB.map(str::parse::<IpAddr>) {
         let vip = vip?;

@@ -102,6 +102,22 @@ fn a_service_gets_no_address_in_use() -> Result<()> {
         router.shell(&format!("ip neigh flush all; ip address add {WEB}/32 dev eth0; ping -c1 -W1 -I {WEB} {} || true", standby.v4()))?;
         let neighbours = router.shell(&format!("ip neigh show {}", standby.v4()))?;
         ensure!(neighbours.contains("lladdr"), "its ARP was dropped: {neighbours}");
+
+        // The owner writes the statuses, but only the standby has this router and this subnet.
+        standby.shell("ip address add 10.79.0.12/24 dev eth0; ip route add 10.94.0.0/24 via 192.0.2.2 dev eth0 onlink")?;
+        router.shell("ip address add 10.79.0.2/24 dev eth0")?;
+        let node = format!("/api/v1/nodes/{}", standby.name());
+        eventually(TIMEOUT, "the standby's annotation", || {
+            let annotations = cluster.admin.get(&node)?["metadata"]["annotations"].to_string();
+            ensure!(annotations.contains("192.0.2.2/32"), "{annotations}");
+            Ok(())
+        })?;
+        cluster.serve("far-neighbour", "web", &annotated("10.79.0.2"))?;
+        cluster.serve("far-router", "web", &annotated("192.0.2.2"))?;
+        cluster.expect_event("far-router", "AddressRefused", "is a router of the nodes")?;
+        for name in ["far-neighbour", "far-router"] {
+            ensure!(cluster.ingress(name)?.is_empty(), "{name} has an address in its status");
+        }
         Ok(())
     })
 }

@@ -157,6 +157,7 @@ fn excluded_nodes(cluster: &mut Services) -> Result<()> {
         cluster.admin.merge(&format!("/api/v1/nodes/{node}"), &change)?;
     }
     let pod = cluster.run_pod("n1", "web")?;
+    set_pool(cluster, "10.77.0.116")?;
     cluster.serve("web", "web", &annotated(&["10.77.0.116"]))?;
     expect_hosts(cluster, By::Tcp, at("10.77.0.116", 80), &[&pod])
 }

@@ -66,7 +66,6 @@ pub struct Imported {
 
 /// A converted configuration. Messages name their file and line.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Conversion {
     pub yaml: String,
     /// What would break the service. The file repeats these under `undecided`, which makes it invalid.
@@ -80,7 +79,6 @@ pub struct Conversion {
 
 /// Choices that the files leave open.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Options {
     /// HAProxy's ports are forwarded in the kernel where possible, instead of being proxied.
     pub prefers_kernel: bool,

@@ -11,7 +11,6 @@ use anyhow::{Context as _, Error, Result, anyhow, ensure};
 use super::messages::Level;
 use super::statement::Statement;
 use super::{Environment, MAX_BYTES};
-use crate::text::encoding;
 
 const MAX_FILES: usize = 256;
 const MAX_INCLUDE_DEPTH: usize = 8;
@@ -132,9 +131,9 @@ impl<'a> Parser<'a> {
 
         // keepalived and HAProxy accept invalid UTF-8 in comments, so it is replaced here. Outside of comments, the
         // replacement character is rejected when its line is split.
-        let text = encoding::decode(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes));
+        let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
         ensure!(!text.contains('\0'), "{shown}: not a text file; save it as UTF-8");
-        Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
+        Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
     }
 
     /// Adds the statements in a file's `text` to the open block.

@@ -19,7 +19,6 @@ const SUSPICION_DELAY: Duration = DETECTION_TIME;
 
 /// Which node answered on the link for an address. Other hosts do not count, or any of them could evict an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Responder {
     /// An agent whose messages arrive.
     Agent,
@@ -31,7 +30,6 @@ pub enum Responder {
 
 /// A request to ask the link for the addresses of a Lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CheckRequest {
     pub lease: LeaseId,
     /// The last holder, in a check before a takeover.

@@ -21,7 +21,6 @@ type DelegateKey = (bool, u64);
 
 /// Whether a node's kernel answers probes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Liveness {
     /// It is not probed, or has never answered.
     #[default]
@@ -34,7 +33,6 @@ pub enum Liveness {
 
 /// What decides ownership while a Lease cannot be renewed, from strongest to weakest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Rule {
     /// There is no other agent, so this one keeps its addresses.
     Alone,

@@ -644,7 +644,6 @@ impl Group {
 
     /// Whether the running agent `node` has lost the API server while this host still reaches it. That agent's view of
     /// the cluster may then be outdated.
-    #[doc(hidden)]
     pub fn is_outdated(&self, now: Duration, node: &str) -> bool {
         self.has_api() && self.members.is_live(now, node) && !self.members.reaches_api(node)
     }

@@ -8,10 +8,11 @@ mod terms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_base::{CowMap, CowSet};
+use parking_lot::{Mutex, MutexGuard};
 use tracing::error;
 
 use crate::lease::{LeaseName, Record, Snapshot, Term, Timing};
@@ -127,7 +128,7 @@ impl<K> Shared<K> {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Ownership<K>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

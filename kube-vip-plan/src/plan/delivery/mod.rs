@@ -24,7 +24,6 @@ pub(super) const CALICO_EBPF_DEVICE: &str = "bpfin.cali";
 const EBPF_PLUGIN_DEVICES: [&str; 2] = ["cilium_host", CALICO_EBPF_DEVICE];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Delivery {
     pub uses_netfilter: bool,
     /// `None` if nothing speaks against the fast path.

@@ -25,7 +25,6 @@ use crate::view::View;
 
 /// Passes the module names of all features to a macro. They build in reverse order, and otherwise act in this one. Each
 /// has a `REGISTRATION` in the agent, and those that are `planned` also have a `Planner` here.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! all_features {
     ($register:ident) => {

@@ -56,7 +56,6 @@ pub struct MapState {
 
 /// What a [`DataPlane`] cannot say about the things that are kept.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct Retained {
     pub retired_ports: BTreeSet<TransportAddr>,
     /// By frontend, the local backends that stay in its table without slots.
@@ -85,7 +84,6 @@ impl Retention {
     }
 
     /// Sets the addresses that have left the configuration, but that another agent still answers for.
-    #[doc(hidden)]
     pub fn set_departed_vips(&mut self, addresses: &BTreeSet<IpAddr>) {
         self.departed_vips.set_claimed(addresses);
     }

@@ -209,7 +209,7 @@ fn discovery(manager: &Manager, server: &Access, watches: &Watches) -> Option<Di
         node: manager.node.clone(),
         key: annotation_key,
         port: manager.peer_port,
-        addresses: watches.link_address_updates.clone(),
+        networks: watches.own_networks.clone(),
         vips: manager.control_plane.as_ref().map(|plane| plane.vips.clone()).unwrap_or_default(),
         leases: lease_count,
     })

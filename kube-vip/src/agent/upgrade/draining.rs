@@ -1,8 +1,9 @@
 //! The successor's side of an upgrade.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use parking_lot::{Mutex, MutexGuard};
 use tracing::{info, warn};
 
 use super::link::{self, Link, Message, STEP_TIMEOUT};
@@ -124,6 +125,6 @@ impl Draining {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<OldAgent>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

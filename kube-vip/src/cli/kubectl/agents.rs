@@ -112,16 +112,7 @@ impl Cluster {
     /// Fetches each agent's status in the brief form, which has all VIPs but few Services. Thousands of Services would
     /// take tens of megabytes per agent.
     pub(super) fn brief_statuses(&self, agents: &[Agent]) -> Answers<Status> {
-        self.collect_answers(agents, &|agent| {
-            let json = match self.exec(agent, &["status", "--output=json", "--brief"]) {
-                // An older agent does not know `--brief`.
-                Err(error) if error.to_string().contains("--brief") => {
-                    self.exec(agent, &["status", "--output=json"])
-                }
-                result => result,
-            };
-            Ok(serde_json::from_str(&json?)?)
-        })
+        self.query_json(agents, &["status", "--brief"])
     }
 
     /// Calls `ask` for all agents in parallel, and collects the answers. Each error becomes a finding.

@@ -4,8 +4,9 @@ mod task;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use self::task::Task;
@@ -46,12 +47,6 @@ struct Request {
     /// The peers to wait for.
     peers: BTreeSet<String>,
     reply: oneshot::Sender<Arc<Verdicts>>,
-}
-
-impl Shared {
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Monitor {
@@ -139,7 +134,7 @@ impl Monitor {
 
     /// `None` unless this host has delivered a connection to the backend.
     pub(crate) fn handshakes(&self, backend: &TransportAddr) -> Option<HandshakeStatus> {
-        self.shared.counts().totals(backend)
+        self.shared.counts.lock().totals(backend)
     }
 
     /// If this node cannot forward connections to any Pod, returns the status condition that says why.
@@ -161,7 +156,7 @@ impl Monitor {
                 .filter(|finding| finding.severity != Severity::Note);
         }
 
-        let traffic = self.shared.counts().traffic(&port.backend_address(backend))?;
+        let traffic = self.shared.counts.lock().traffic(&port.backend_address(backend))?;
         // Only probed backends are compared with each other, so no other backend is known to work better. That limits
         // the severity to a warning.
         let another_does_better = false;
@@ -173,7 +168,7 @@ impl Monitor {
     /// The flag is true if the clients retransmit their SYNs. That suggests lost replies and rules out a port scan.
     pub(crate) fn incomplete_ports(&self) -> Vec<(Port, bool)> {
         let inputs = self.inputs();
-        let counts = self.shared.counts();
+        let counts = self.shared.counts.lock();
         if !counts.has_failure_streaks() {
             return Vec::new();
         }
@@ -214,7 +209,7 @@ impl Monitor {
 
     /// The local backends whose handshakes fail.
     fn failing_targets(&self, inputs: &Inputs) -> Vec<(Port, SocketAddr)> {
-        let counts = self.shared.counts();
+        let counts = self.shared.counts.lock();
         if !counts.has_failure_streaks() {
             return Vec::new();
         }

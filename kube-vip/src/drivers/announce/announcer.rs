@@ -12,7 +12,6 @@ use crate::status::condition::{Code, Condition, HOST};
 /// A mechanism that advertises VIPs to the network.
 pub(crate) trait Announcer: Send + Sync {
     /// Precedes each [`Self::apply`].
-    #[doc(hidden)]
     fn configure(&mut self, _config: &Config) {}
 
     /// Replaces the current announcements with this announcer's part of `desired`. Does not block.

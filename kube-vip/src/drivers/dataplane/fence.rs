@@ -12,10 +12,11 @@ use std::io;
 use std::iter::Peekable;
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use aya::maps::{Array, MapData, MapError};
 use kube_vip_common::lease::{LEASES, Lease};
+use parking_lot::Mutex;
 
 use super::ebpf::sys::{read_batches, update_batch};
 use super::nftables::{NftFence, TunnelFence};
@@ -147,16 +148,12 @@ impl Fence {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the election's latest ownership deadline (`term`) for a VIP.
     ///
     /// The deadline is also written to the kernel at once, if [`take_up`](Self::take_up) has activated this host's
     /// ownership for the same epoch.
     pub fn offer(&self, vip: &IpAddr, term: Term) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let term = term.capped_at(inner.max_deadline);
         inner.states.entry(*vip).or_default().offered_term = Some(term);
         inner.renew(vip)
@@ -170,7 +167,7 @@ impl Fence {
         &self,
         terms: impl ExactSizeIterator<Item = (IpAddr, Term)>,
     ) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let max_deadline = inner.max_deadline;
         let terms = terms.map(|(vip, term)| (vip, term.capped_at(max_deadline)));
 
@@ -202,7 +199,7 @@ impl Fence {
     /// Whether [`end_by`](Self::end_by) can bring the deadlines of all leases forward. That needs them to be only in
     /// the eBPF map, which is written at once. Deadlines in nftables are written later, by another thread.
     pub(crate) fn can_shorten(&self) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let has_copies_in_nftables = inner.backup_fence.is_some() || inner.tunnels.is_some();
         inner.lease_store.is_ebpf_map() && !has_copies_in_nftables
     }
@@ -214,7 +211,7 @@ impl Fence {
         if !self.can_shorten() {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.max_deadline <= deadline {
             return Ok(());
         }
@@ -238,7 +235,7 @@ impl Fence {
 
     /// Ends this host's ownership of a VIP immediately, and forgets the deadline that the election last offered for it.
     pub fn withdraw(&self, vip: &IpAddr) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let Some(state) = inner.states.get_mut(vip) else { return Ok(()) };
         state.offered_term = None;
         let Some(index) = state.lease_index() else {
@@ -266,7 +263,7 @@ impl Fence {
     /// With nftables, their leases first end in a single transaction. Thousands of separate ones would take many
     /// seconds, during which this host would still answer for the VIPs.
     pub(crate) fn withdraw_all(&self, vips: &[IpAddr]) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let mut indices = Vec::new();
         for vip in vips {
             let Some(state) = inner.states.get_mut(vip) else { continue };
@@ -289,7 +286,7 @@ impl Fence {
     /// The driver must treat them as changed. The election may have granted one again so quickly that the plan looks
     /// the same, and its lease must then be started anew.
     pub(super) fn take_withdrawn(&self) -> BTreeSet<IpAddr> {
-        std::mem::take(&mut self.lock().withdrawn)
+        std::mem::take(&mut self.inner.lock().withdrawn)
     }
 
     /// Starts the lease of a VIP that the election has granted to this host. The lease is the deadline in the kernel
@@ -299,7 +296,7 @@ impl Fence {
     /// identifies the grant, and offers for another epoch have no effect. `index` is the VIP's slot in the kernel's
     /// table of leases.
     pub fn take_up(&self, vip: &IpAddr, index: u32, epoch: u64) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let grant = Some(ActiveGrant { index, epoch });
         // If the grant is already active, the eBPF map is up to date. nftables rules are written again, because another
         // program may have flushed them.
@@ -324,7 +321,7 @@ impl Fence {
     /// Unlike [`withdraw`](Self::withdraw), this keeps the election's latest deadline, so that
     /// [`take_up`](Self::take_up) can activate the VIP again. Until then, renewals are not written to the kernel.
     pub fn give_up(&self, vip: &IpAddr, index: u32) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Some(state) = inner.states.get_mut(vip) {
             state.active_grant = None;
             // Forget the VIP if there is no such deadline to keep.
@@ -341,7 +338,7 @@ impl Fence {
     /// Ends this host's ownership of each VIP, given with its lease index, as [`give_up`](Self::give_up) does for one.
     /// With nftables, all the leases first end in a single transaction, which is much faster.
     pub(super) fn give_up_each(&self, leases: &[(IpAddr, u32)]) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         // Deactivate the grants first, so that the election's renewals cannot restart the leases once the lock is free.
         for (vip, _) in leases {
             if let Some(state) = inner.states.get_mut(vip) {
@@ -365,7 +362,7 @@ impl Fence {
     ///
     /// Returns the first error after trying all leases.
     pub fn give_up_all(&self) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let mut indices = Vec::new();
         for state in inner.states.values_mut() {
             if let Some(grant) = state.active_grant.take() {
@@ -385,7 +382,7 @@ impl Fence {
     ///
     /// Returns the first error after trying all leases.
     pub fn end_left(&self) -> Result<(), FenceError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
 
         let now = boot_time();
         let indices: Vec<u32> = match &inner.lease_store {
@@ -402,7 +399,7 @@ impl Fence {
 
     /// Whether this host may announce a VIP: its lease is valid, or deadlines are not enforced.
     pub fn may_announce(&self, vip: &IpAddr) -> bool {
-        let is_enforced = match &self.lock().lease_store {
+        let is_enforced = match &self.inner.lock().lease_store {
             Leases::Map { .. } => true,
             Leases::Rules(nft_fence) => nft_fence.fence_hook().is_some(),
             Leases::None => false,
@@ -419,7 +416,7 @@ impl Fence {
     ) -> io::Result<()> {
         // Open the tunnel rules on first use. `configure` only stores the ports, and returns a closure that writes
         // them.
-        let write_rules = match &mut self.lock().tunnels {
+        let write_rules = match &mut self.inner.lock().tunnels {
             Some(tunnels) => tunnels.configure(ports),
             empty_slot => empty_slot.insert(TunnelFence::open(instance)?).configure(ports),
         };
@@ -428,36 +425,36 @@ impl Fence {
 
         // Give each tunnel the deadline of its VIP's current ownership.
         for vip in ports.keys() {
-            self.lock().update_tunnel_fence(vip)?;
+            self.inner.lock().update_tunnel_fence(vip)?;
         }
         Ok(())
     }
 
     /// Whether a VIP's tunnel may send now.
     pub(crate) fn is_tunnel_open(&self, vip: &IpAddr) -> bool {
-        self.lock().tunnels.as_ref().is_some_and(|tunnels| tunnels.is_open(vip, boot_time()))
+        self.inner.lock().tunnels.as_ref().is_some_and(|tunnels| tunnels.is_open(vip, boot_time()))
     }
 
     /// Removes the nftables rules that block a VIP's WireGuard tunnel while this host does not own the VIP. The tunnels
     /// must be deleted first.
     pub(crate) fn close_tunnels(&self) -> io::Result<()> {
-        let tunnels = self.lock().tunnels.take();
+        let tunnels = self.inner.lock().tunnels.take();
         tunnels.map_or(Ok(()), TunnelFence::close)
     }
 
     pub(super) fn set_backup_fence(&self, rules: NftFence) {
-        self.lock().backup_fence = Some(rules);
+        self.inner.lock().backup_fence = Some(rules);
     }
 
     /// The lease index of each VIP with an active grant.
     pub(super) fn granted(&self) -> BTreeMap<IpAddr, u32> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         inner.states.iter().filter_map(|(vip, state)| Some((*vip, state.lease_index()?))).collect()
     }
 
     /// Releases spare memory after a bulk update.
     pub(super) fn release_spare_memory(&self) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         pack(&mut inner.states);
         pack(&mut inner.known_ended_indices);
     }
@@ -465,7 +462,7 @@ impl Fence {
     /// For how many more nanoseconds the kernel lets this host answer for a VIP. Returns `None` if the VIP has no valid
     /// lease, and `u64::MAX` if its lease has no deadline.
     pub fn remaining(&self, vip: &IpAddr) -> Option<u64> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let index = inner.states.get(vip)?.lease_index()?;
         let lease = match &inner.lease_store {
             // nftables is written by another thread, and only what the kernel has acknowledged counts.
@@ -732,17 +729,17 @@ mod tests {
         fence.offer(&vip, term)?;
         fence.take_up(&vip, 0, 1)?;
         fence.give_up(&vip, 0)?;
-        assert_eq!(fence.lock().states[&vip].offered_term, Some(term));
+        assert_eq!(fence.inner.lock().states[&vip].offered_term, Some(term));
         fence.withdraw(&vip)?;
-        assert!(fence.lock().states.is_empty());
+        assert!(fence.inner.lock().states.is_empty());
 
         fence.take_up(&vip, 0, 1)?;
         fence.withdraw(&vip)?;
-        assert!(fence.lock().states.is_empty());
+        assert!(fence.inner.lock().states.is_empty());
 
         fence.take_up(&vip, 0, 1)?;
         fence.give_up(&vip, 0)?;
-        assert!(fence.lock().states.is_empty());
+        assert!(fence.inner.lock().states.is_empty());
         Ok(())
     }
 }

@@ -2,9 +2,9 @@
 //! losing connections.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Time after startup at which this host stops waiting for the initial sync.
@@ -24,14 +24,10 @@ impl CaughtUp {
         Self { began: Instant::now(), greetings: Mutex::default() }
     }
 
-    fn greetings(&self) -> MutexGuard<'_, BTreeMap<String, u8>> {
-        self.greetings.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a `Greeting` message from `peer`. A peer sends one before it replicates all its flows, and one
     /// afterwards.
     pub(super) fn record_greeting(&self, peer: &str) {
-        let mut greetings = self.greetings();
+        let mut greetings = self.greetings.lock();
         if let Some(count) = greetings.get_mut(peer) {
             *count = count.saturating_add(1);
         } else {
@@ -43,14 +39,14 @@ impl CaughtUp {
     ///
     /// A sync begins and ends with a greeting, so the peer's greetings so far no longer count.
     pub(super) fn restart_sync(&self, peer: &str) {
-        self.greetings().remove(peer);
+        self.greetings.lock().remove(peer);
     }
 
     /// Whether any of `hosts` has yet to send all its flows. Always false once [`SYNC_TIMEOUT`] has passed.
     ///
     /// A peer sends one greeting before its flows and one after them, so its sync is complete with the second greeting.
     pub(super) fn is_sync_pending<'a>(&self, mut hosts: impl Iterator<Item = &'a str>) -> bool {
-        let greetings = self.greetings();
+        let greetings = self.greetings.lock();
         self.began.elapsed() < SYNC_TIMEOUT
             && hosts.any(|host| greetings.get(host).is_none_or(|count| *count < GREETINGS_PER_SYNC))
     }

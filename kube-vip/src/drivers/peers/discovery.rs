@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use crate::sources::kubernetes::link_addresses::OwnNetworks;
 use crate::sources::peer_annotation::PeerAnnotation;
 
 /// Interval between attempts to bind the port.
@@ -39,8 +40,7 @@ pub struct Discovery {
     pub key: &'static str,
     /// TCP port for peer connections.
     pub port: u16,
-    /// Local addresses that the Node object does not list.
-    pub addresses: watch::Receiver<Vec<IpAddr>>,
+    pub(crate) networks: watch::Receiver<OwnNetworks>,
     /// VIPs, which are never used as a peer's address.
     pub vips: Vec<IpAddr>,
     /// All Nodes, from the API watch.
@@ -124,7 +124,7 @@ impl Discovery {
 
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
-                Ok(()) = self.addresses.changed() => {}
+                Ok(()) = self.networks.changed() => {}
                 _ = &mut stopped => break,
             }
         }
@@ -157,6 +157,7 @@ impl Discovery {
     fn annotation(&self, mesh: &Mesh, claim_key: Option<String>) -> String {
         let nodes = self.nodes.borrow();
         let node = nodes.as_ref().and_then(|nodes| nodes.get(&self.node));
+        let networks = self.networks.borrow();
         let annotation = PeerAnnotation {
             port: self.port,
             key: mesh.key(),
@@ -164,7 +165,8 @@ impl Discovery {
             leases: self.leases,
             // `addresses` has the local addresses that the Node object does not list, and `internal` those that it
             // does.
-            addresses: self.addresses.borrow().clone(),
+            addresses: networks.addresses.clone(),
+            networks: nodes.iter().flat_map(|nodes| networks.subnets_and_routers(nodes)).collect(),
             internal: node.map(|node| node.addresses.clone()).unwrap_or_default(),
             claims: claim_key,
         };
@@ -299,7 +301,7 @@ mod tests {
             node: "n1".to_owned(),
             key,
             port: 10000,
-            addresses: watch::channel(Vec::new()).1,
+            networks: watch::Sender::default().subscribe(),
             vips: vec!["10.0.0.100".parse().unwrap()],
             nodes: watch::channel(None).1,
             leases: 1,
@@ -342,6 +344,7 @@ mod tests {
             leases: 1,
             addresses: Vec::new(),
             internal: Vec::new(),
+            networks: Vec::new(),
         };
         assert!(!serde_json::to_string(&card).unwrap().contains("leases"));
     }

@@ -55,7 +55,7 @@ impl Shared {
     /// Records that the peer is not yet authorized to send wait in a quarantine. If some were lost there, the response
     /// asks the peer to send everything again (a resync).
     fn respond(&self, from: &str, body: &[u8]) -> Response {
-        let mut quarantines = self.quarantines();
+        let mut quarantines = self.quarantines.lock();
         let quarantine = quarantines.entry(from.to_owned()).or_default();
         quarantine.expire();
 
@@ -89,9 +89,9 @@ impl Shared {
     /// Stores the replicated records that were held back (quarantined) as unauthorized, if their sender is authorized
     /// by now. If storing fails, the sender is asked to send all its records again.
     fn recheck_quarantines(&self) {
-        for (from, quarantine) in self.quarantines().iter_mut() {
-            let records =
-                quarantine.release_authorized(|role| self.authority().grants(from.into(), role));
+        for (from, quarantine) in self.quarantines.lock().iter_mut() {
+            let records = quarantine
+                .release_authorized(|role| self.authority.lock().grants(from.into(), role));
             let outcome = self
                 .write_records(from, records)
                 .unwrap_or_else(|error| log_and_retry_later(from, &error));
@@ -190,7 +190,7 @@ impl Shared {
 
             let has_role = *checked_roles
                 .entry(role)
-                .or_insert_with(|| self.authority().grants(from.into(), role));
+                .or_insert_with(|| self.authority.lock().grants(from.into(), role));
             if has_role {
                 // Records that waited for this role are older, so they come first.
                 accepted.extend(quarantine.release(role));
@@ -244,7 +244,7 @@ impl Shared {
         let age = Duration::from_secs(received.age.into());
         // `port` returns the flow's VIP, port and protocol, which identify its frontend.
         let Some(frontend) = received.flow.port() else { return Ok(false) };
-        let is_unverifiable = self.authority().predates_first_sighting(&frontend, age);
+        let is_unverifiable = self.authority.lock().predates_first_sighting(&frontend, age);
         if !is_unverifiable {
             return Ok(false);
         }
@@ -282,7 +282,7 @@ impl Shared {
 
             // Check that `host` serves the frontend, or has done so.
             let is_valid = flow.is_udp()
-                && self.authority().grants(host.into(), Role::ServesFrontend(frontend));
+                && self.authority.lock().grants(host.into(), Role::ServesFrontend(frontend));
             if !is_valid {
                 continue;
             }
@@ -366,7 +366,7 @@ impl Shared {
         node_index: u32,
         now: u32,
     ) -> Result<(), SysError> {
-        let replaces_local_flow = self.udp_sessions().resolve_conflict(session, now);
+        let replaces_local_flow = self.udp_sessions.lock().resolve_conflict(session, now);
         // A stray is an entry that forwards a flow's packets to the host on which it lives.
         match flow_maps.put_udp_stray(&session.flow, node_index, replaces_local_flow)? {
             Put::Written => count(&self.counters.flow_locations, 1),

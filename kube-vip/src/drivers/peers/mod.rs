@@ -33,14 +33,14 @@ mod strays;
 mod udp_sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kube_vip_base::Symbol;
 use kube_vip_quorum::cluster::NodeId;
 use kube_vip_quorum::messaging::{Messenger, Receiver};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
@@ -252,7 +252,7 @@ impl Peers {
     pub fn set_snapshot(&self, snapshot: MapSnapshot) {
         // `authority` decides which of the peers' records are accepted, and the snapshot is used to write them. Hold
         // the lock until both are updated, so that no record is accepted by the new state and written with the old one.
-        let mut authority = self.shared.authority();
+        let mut authority = self.shared.authority.lock();
         let snapshot = Arc::new(snapshot);
         authority.observe(&snapshot);
         let before = self.shared.snapshot.send_replace(Arc::clone(&snapshot));
@@ -260,7 +260,7 @@ impl Peers {
 
         // Compare the two states. That needs the frontends that were removed earlier (`departed`), because one that
         // returns may still have flows.
-        let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut departed = self.departed.lock();
         let Effects { needs_location_scan, needs_nat_sync } =
             departed.record_changes(&before, &snapshot);
         if needs_nat_sync {
@@ -289,7 +289,7 @@ impl Peers {
 
     /// Returns the replication status: the progress towards each peer, and the counts of received records.
     pub fn report(&self) -> Report {
-        let outboxes = self.shared.outboxes();
+        let outboxes = self.shared.outboxes.lock();
         let counters = &self.shared.counters;
         let discovery_error = self.discovery.as_ref().and_then(DiscoveryTask::last_error);
         Report {
@@ -315,7 +315,7 @@ impl Peers {
         sleep(2 * ring_buffer::BATCH_WINDOW).await;
 
         while Instant::now() < deadline {
-            if self.shared.outboxes().values().all(|(_, outbox)| outbox.is_settled()) {
+            if self.shared.outboxes.lock().values().all(|(_, outbox)| outbox.is_settled()) {
                 return;
             }
             sleep(CHECK_INTERVAL).await;
@@ -334,7 +334,7 @@ impl Shared {
     ) -> Self {
         let has_flows_of_earlier_agent =
             records.as_ref().is_some_and(|records| records.is_inherited);
-        let random_id = RandomState::new().build_hasher().finish();
+        let random_id = fastrand::u64(..);
 
         Self {
             messenger,
@@ -368,22 +368,6 @@ impl Shared {
         self.messenger.borrow().clone()
     }
 
-    fn authority(&self) -> MutexGuard<'_, Authority> {
-        self.authority.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn quarantines(&self) -> MutexGuard<'_, BTreeMap<String, Quarantine>> {
-        self.quarantines.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn udp_sessions(&self) -> MutexGuard<'_, UdpSessions> {
-        self.udp_sessions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn outboxes(&self) -> MutexGuard<'_, BTreeMap<NodeId, (String, Arc<Outbox>)>> {
-        self.outboxes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the session affinity entries that are not replicated yet, and queues them for all peers.
     fn broadcast_sessions(&self) {
         let new_affinities = self.sessions.news();
@@ -393,14 +377,14 @@ impl Shared {
     }
 
     fn for_each_outbox(&self, mut work: impl FnMut(&Outbox)) {
-        for (_, outbox) in self.outboxes().values() {
+        for (_, outbox) in self.outboxes.lock().values() {
             work(outbox);
         }
     }
 
     /// Calls `work` with the queue of messages to `peer`, unless that peer is unknown.
     fn with_outbox(&self, peer: &str, work: impl FnOnce(&Outbox)) {
-        if let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == peer) {
+        if let Some((_, outbox)) = self.outboxes.lock().values().find(|(name, _)| name == peer) {
             work(outbox);
         }
     }
@@ -422,7 +406,7 @@ impl SenderTasks {
         // Reap the tasks that have ended.
         while self.tasks.try_join_next().is_some() {}
 
-        shared.outboxes().retain(|node, _| peers.contains_key(node));
+        shared.outboxes.lock().retain(|node, _| peers.contains_key(node));
     }
 
     /// Creates a queue (outbox) and a sending task for each of `peers` that has none. Their start is staggered, so that
@@ -435,7 +419,7 @@ impl SenderTasks {
             }
 
             let outbox = Arc::new(Outbox::default());
-            shared.outboxes().insert(node, (name, Arc::clone(&outbox)));
+            shared.outboxes.lock().insert(node, (name, Arc::clone(&outbox)));
 
             started += 1;
             let delay = Pace::stagger(started);

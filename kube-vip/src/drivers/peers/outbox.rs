@@ -1,10 +1,10 @@
 //! Per-peer queue of records to replicate. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kube_vip_base::Symbol;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -145,14 +145,10 @@ impl State {
 }
 
 impl Outbox {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues changed NAT flows for the peer, unless it is unreachable. `noticed` is when this agent learned of the
     /// change, from which the replication lag is measured.
     pub(super) fn queue_nat_changes(&self, keys: &[Key], noticed: Instant) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // An unreachable peer gets a full sync when it returns.
         if !state.is_reachable {
             return;
@@ -175,7 +171,7 @@ impl Outbox {
     /// table now sends their packets to the peer.
     pub(super) fn set_connection_locations(&self, records: Vec<Recorded>) {
         let has_work = !records.is_empty();
-        self.lock().connection_locations = records;
+        self.state.lock().connection_locations = records;
         if has_work {
             self.work_queued.notify_one();
         }
@@ -184,7 +180,7 @@ impl Outbox {
     /// Sets which of this host's UDP `sessions` the peer should know. Those that were not reported to it lately are
     /// queued.
     pub(super) fn set_udp_locations(&self, sessions: Vec<Recorded>, now: u32) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.udp_locations.set(sessions, now);
         let has_queued_reports = !state.udp_locations.is_empty();
         if has_queued_reports {
@@ -195,7 +191,7 @@ impl Outbox {
     /// Sets the UDP sessions to report to the peer on behalf of hosts that have stopped answering. `by_host` has each
     /// such host's sessions.
     pub(super) fn set_relayed_locations(&self, by_host: BTreeMap<Symbol, Vec<Recorded>>, now: u32) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.relayed_locations.retain(|host, _| by_host.contains_key(host));
         for (host, sessions) in by_host {
             state.relayed_locations.entry(host).or_default().set(sessions, now);
@@ -210,7 +206,7 @@ impl Outbox {
     /// replaces any such question that is still queued.
     pub(super) fn ask_which_ended(&self, flows: Vec<Flow>) {
         if !flows.is_empty() {
-            self.lock().flows_to_ask_about = flows;
+            self.state.lock().flows_to_ask_about = flows;
             self.work_queued.notify_one();
         }
     }
@@ -219,7 +215,7 @@ impl Outbox {
     ///
     /// They are dropped if the queue is full, since the peer repeats its question periodically.
     pub(super) fn report_ended(&self, flows: Vec<Flow>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !flows.is_empty() && state.ended.len() < MAX_QUEUED_CHANGES {
             state.ended.extend(flows);
             self.work_queued.notify_one();
@@ -229,13 +225,13 @@ impl Outbox {
     /// Queues reports of connections that are newer than the peer's, and reuse their addresses and ports. The peer can
     /// then replace its outdated entries.
     pub(super) fn queue_newer_connections(&self, connections: Vec<Recorded>) {
-        self.lock().connection_locations.extend(connections);
+        self.state.lock().connection_locations.extend(connections);
         self.work_queued.notify_one();
     }
 
     /// Queues session affinity entries, unless the peer is unreachable or its version does not support them.
     pub(super) fn queue_affinities(&self, sessions: &[Session]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.is_reachable && !state.is_affinity_unsupported {
             state.affinities.extend(sessions);
             drop(state);
@@ -245,14 +241,14 @@ impl Outbox {
 
     /// Stops sending session affinity entries, which the peer does not support.
     pub(super) fn disable_sessions(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.affinities.clear();
         state.is_affinity_unsupported = true;
     }
 
     /// Queues the list of backends that this host excludes as the owner.
     pub(super) fn report_excluded(&self, excluded_backends: BTreeSet<String>) {
-        self.lock().excluded_backends = Some(excluded_backends);
+        self.state.lock().excluded_backends = Some(excluded_backends);
         self.work_queued.notify_one();
     }
 
@@ -266,7 +262,7 @@ impl Outbox {
     /// If a scan is pending already, only the greater of the two is kept, in the order of [`NatScan`]. So `All` is
     /// never replaced.
     pub(super) fn schedule_nat_scan(&self, scan: NatScan) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.pending_scan = state.pending_scan.max(Some(scan));
         drop(state);
         self.work_queued.notify_one();
@@ -277,7 +273,7 @@ impl Outbox {
     /// Changed NAT flows come first, because a failover breaks those that the peer has not received yet. The queues
     /// that only help to remove outdated entries come last.
     pub(super) fn next(&self, limit: usize) -> Option<Next> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.nat_changes.is_empty() {
             return Some(Next::NatChanges(state.take_nat_changes(limit)));
         }
@@ -325,7 +321,7 @@ impl Outbox {
         nat_flows: usize,
         locations: usize,
     ) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.nat_flows_sent += nat_flows as u64;
         state.locations_sent += locations as u64;
         if let Some(oldest_change_in_message) = state.oldest_in_flight.take() {
@@ -347,13 +343,13 @@ impl Outbox {
 
     /// Marks the table scan as complete.
     pub(super) fn finish_nat_scan(&self) {
-        self.lock().is_scanning = false;
+        self.state.lock().is_scanning = false;
     }
 
     /// Marks the peer as unreachable. Discards everything that is queued for it, forgets what is known about its agent,
     /// and schedules a scan of all NAT flows for when it answers again.
     pub(super) fn mark_unreachable(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.clear_queues();
         state.pending_scan = Some(NatScan::All);
         state.is_scanning = false;
@@ -365,7 +361,7 @@ impl Outbox {
 
     /// Whether any report is queued that tells the peer on which host a connection or UDP session lives.
     pub(super) fn has_flow_locations(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         !state.connection_locations.is_empty()
             || !state.udp_locations.is_empty()
             || state.has_queued_relayed_locations()
@@ -373,12 +369,12 @@ impl Outbox {
 
     /// Whether the host has answered the last message.
     pub(super) fn is_reachable(&self) -> bool {
-        self.lock().is_reachable
+        self.state.lock().is_reachable
     }
 
     /// Whether the peer has all NAT flows, or is unreachable.
     pub(super) fn is_settled(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let has_changes = !state.nat_changes.is_empty() || state.oldest_in_flight.is_some();
         let is_scanning = state.pending_scan.is_some() || state.is_scanning;
         !state.is_reachable || (!has_changes && !is_scanning)
@@ -386,7 +382,7 @@ impl Outbox {
 
     /// Returns how far replication to this peer has come, for status reports.
     pub(super) fn progress(&self) -> Progress {
-        let state = self.lock();
+        let state = self.state.lock();
         // A change is pending until the peer accepts it, whether it has been sent or is still queued.
         let oldest_pending = state.oldest_in_flight.or(state.oldest_change);
         let oldest_pending_age = oldest_pending.map_or(Duration::ZERO, |since| since.elapsed());

@@ -2,7 +2,6 @@
 //! tables match. Without that list, a host uses its own health checks.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 
 use kube_vip_quorum::transport::MAX_APP_MESSAGE;
 
@@ -50,8 +49,7 @@ impl Shared {
     pub(super) fn report_excluded(&self, unready: Option<BTreeSet<String>>) {
         let unready = unready.map(cut_to_one_message);
 
-        let mut last_reported =
-            self.last_sent_excluded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_reported = self.last_sent_excluded.lock();
         if *last_reported == unready {
             return;
         }
@@ -64,7 +62,7 @@ impl Shared {
 
     /// The current list of excluded backends, for a newly connected peer.
     pub(super) fn excluded_backends(&self) -> Option<BTreeSet<String>> {
-        self.last_sent_excluded.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_sent_excluded.lock().clone()
     }
 
     /// Stores which backends the VIP's owner, `reporter`, excludes as `unready`. Watchers wake only if that report has

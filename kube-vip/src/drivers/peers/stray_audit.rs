@@ -62,7 +62,7 @@ fn ask_which_ended(shared: &Shared) -> Result<(), SysError> {
         flows_by_peer.entry(peer).or_default().extend(flows);
     }
 
-    for (peer, outbox) in shared.outboxes().values() {
+    for (peer, outbox) in shared.outboxes.lock().values() {
         let flows = flows_by_peer.remove(&Symbol::from(peer)).unwrap_or_default();
         outbox.ask_which_ended(flows);
     }

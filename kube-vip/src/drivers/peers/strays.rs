@@ -113,7 +113,7 @@ fn timed_scan(shared: &Shared, is_full: bool) -> Duration {
 /// also passes on the earlier reports of peers that have stopped answering.
 fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     let Some(records) = &shared.records else { return Ok(()) };
-    if shared.outboxes().is_empty() {
+    if shared.outboxes.lock().is_empty() {
         return Ok(());
     }
 
@@ -136,10 +136,10 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     // A UDP session is a flow with its start time, which is known from earlier scans. Update the sessions, and group
     // them by the peers to tell as well.
     let now = Records::now();
-    let local_sessions = shared.udp_sessions().update(&udp_flows, now);
+    let local_sessions = shared.udp_sessions.lock().update(&udp_flows, now);
     let mut sessions_by_host = group_sessions(shared, &mut lookup, local_sessions);
 
-    for (name, outbox) in shared.outboxes().values() {
+    for (name, outbox) in shared.outboxes.lock().values() {
         let host = Symbol::from(name);
         if is_full {
             outbox.set_connection_locations(connections_by_host.remove(&host).unwrap_or_default());
@@ -159,7 +159,7 @@ fn group_sessions(
     lookup: &mut HostLookup<'_>,
     sessions: Vec<Recorded>,
 ) -> HashMap<Symbol, Vec<Recorded>> {
-    let peer_count = shared.outboxes().len();
+    let peer_count = shared.outboxes.lock().len();
     // Tell every peer of every session, unless that would take too many connections or reports.
     let tells_all_peers =
         peer_count <= MAX_PEERS_TO_TELL && peer_count * sessions.len() <= MAX_REPORTS_TO_ALL;
@@ -178,7 +178,7 @@ fn group_sessions(
 /// Picks a few reachable peers. They are told of each local UDP session whose packets no other host would get, so that
 /// they can inform a successor if this host stops answering.
 fn fallback_peers(shared: &Shared) -> Vec<Symbol> {
-    let outboxes = shared.outboxes();
+    let outboxes = shared.outboxes.lock();
     let reachable = outboxes.values().filter(|(_, outbox)| outbox.is_reachable());
     reachable.take(FALLBACK_PEERS).map(|(name, _)| name.into()).collect()
 }
@@ -196,7 +196,7 @@ fn relay_for_silent_hosts(
     let mut sessions_by_peer = sessions_to_relay(records, lookup, &silent_hosts)?;
 
     let now = Records::now();
-    for (peer, outbox) in shared.outboxes().values() {
+    for (peer, outbox) in shared.outboxes.lock().values() {
         let sessions = sessions_by_peer.remove(&Symbol::from(peer)).unwrap_or_default();
         outbox.set_relayed_locations(sessions, now);
     }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd as _, BorrowedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::{SockRef, Socket};
 use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
@@ -20,7 +21,7 @@ use super::http::Pool;
 use super::selector::Selector;
 use super::settings::{Mode, Settings};
 use super::socket::{Client, enable_keepalive};
-use super::{http, lock, tcp};
+use super::{http, tcp};
 use crate::linux::poll::poll as register_with_runtime;
 use crate::linux::runtime_thread::RuntimeThread;
 use crate::linux::tcp::bind_group;
@@ -148,7 +149,7 @@ impl Listener {
             return false;
         }
 
-        *lock(&self.shared.selector) = Arc::clone(selector);
+        *self.shared.selector.lock() = Arc::clone(selector);
         true
     }
 
@@ -192,7 +193,7 @@ impl Listener {
     }
 
     fn settings(&self) -> Arc<Settings> {
-        lock(&self.shared.selector).settings()
+        self.shared.selector.lock().settings()
     }
 }
 
@@ -278,7 +279,7 @@ impl Session {
     /// or has switched to the backend selector of another load balancer.
     pub(super) fn is_outdated(&self) -> bool {
         self.listener.is_stopped.load(Ordering::Relaxed)
-            || !Arc::ptr_eq(&lock(&self.listener.selector), &self.selector)
+            || !Arc::ptr_eq(&self.listener.selector.lock(), &self.selector)
     }
 }
 
@@ -312,7 +313,7 @@ async fn serve(socket: Arc<AsyncFd<Socket>>, address: SocketAddr, listener: Arc<
             }
         };
 
-        let selector = Arc::clone(&lock(&listener.selector));
+        let selector = Arc::clone(&listener.selector.lock());
         let settings = selector.settings();
 
         // `address` may be a wildcard. Only a PROXY protocol header needs the exact address that the client has used.

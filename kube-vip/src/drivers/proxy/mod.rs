@@ -20,8 +20,7 @@ mod timer;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::panic::{RefUnwindSafe, UnwindSafe};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tracing::info;
 
@@ -53,10 +52,6 @@ pub(crate) struct Proxies {
     inherited: Inherited,
     threads: Threads,
 }
-
-// Released versions had these. tokio's semaphores lack them, but a panic leaves their counts consistent.
-impl UnwindSafe for Proxies {}
-impl RefUnwindSafe for Proxies {}
 
 impl Proxies {
     /// Reads the options that the plan does not carry. Call this before [`Self::start_listeners`].
@@ -207,8 +202,4 @@ fn describe_listen_error(name: &str, address: SocketAddr, error: &io::Error) -> 
         _ => "check that no other program uses the port",
     };
     format!("{name}: failed to listen on {address}: {error}; {remedy}")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

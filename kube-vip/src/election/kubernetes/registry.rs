@@ -1,7 +1,6 @@
 //! Connects [`kube_vip_kubernetes::ownership`] to the configuration, the electors and the fence, and runs its claimer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -340,14 +339,7 @@ fn log_notice(notice: Option<&str>) {
 
 /// A random part of `backoff`, at least a quarter.
 fn with_jitter(backoff: Duration) -> Duration {
-    const WHOLE: u32 = 256;
-    const QUARTER: u8 = 64;
-
-    // Each `RandomState` has a random key, so its hashes serve as random numbers.
-    let random_byte = RandomState::new().hash_one(()) as u8;
-    // `QUARTER` is a single bit, so setting it gives at least that value.
-    let fraction = random_byte | QUARTER;
-    backoff * u32::from(fraction) / WHOLE
+    backoff.mul_f64(0.25 + 0.75 * fastrand::f64())
 }
 
 /// An elector's access to the state of its Lease.

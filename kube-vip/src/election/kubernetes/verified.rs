@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use kube_vip_kubernetes::lease::Snapshot;
+use parking_lot::Mutex;
 
 /// Whether each control-plane address has passed conflict detection. Clones share the state.
 #[derive(Clone, Default)]
@@ -17,7 +18,7 @@ pub(super) struct Verified {
 impl Verified {
     /// Sets the control plane's addresses. Those that have already passed conflict detection keep that state.
     pub(super) fn configure<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) {
-        let mut known = self.lock();
+        let mut known = self.shared.lock();
         let previous = std::mem::take(&mut *known);
         for address in addresses {
             let is_verified = previous.get(address) == Some(&true);
@@ -35,28 +36,24 @@ impl Verified {
 
     /// Marks each address for which `has_passed` is true as having passed conflict detection. Never removes a mark.
     pub(super) fn mark_passed(&self, has_passed: impl Fn(&IpAddr) -> bool) {
-        for (address, is_verified) in self.lock().iter_mut() {
+        for (address, is_verified) in self.shared.lock().iter_mut() {
             *is_verified |= has_passed(address);
         }
     }
 
     /// Whether `address` has passed conflict detection; `None` if it is not a control-plane address.
     pub(super) fn get(&self, address: &IpAddr) -> Option<bool> {
-        self.lock().get(address).copied()
+        self.shared.lock().get(address).copied()
     }
 
     /// The addresses that have passed conflict detection; `None` if there are no control-plane addresses.
     pub(super) fn addresses(&self) -> Option<BTreeSet<IpAddr>> {
-        let known = self.lock();
+        let known = self.shared.lock();
         if known.is_empty() {
             return None;
         }
 
         let verified = known.iter().filter(|(_, is_verified)| **is_verified);
         Some(verified.map(|(address, _)| *address).collect())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, bool>> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

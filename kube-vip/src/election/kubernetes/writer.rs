@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kube_vip_base::CowSet;
 use kube_vip_kubernetes::lease::{Observer, Snapshot, Term};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::error;
 
@@ -85,13 +85,13 @@ impl OwnershipWriter {
     }
 
     pub(super) fn vips(&self) -> CowSet<IpAddr> {
-        self.lock().vips.clone()
+        self.state.lock().vips.clone()
     }
 
     /// Replaces the Lease's VIPs. The kernel at once stops answering ARP and NDP for the removed ones. It starts for
     /// the added ones if this host has an active term, that is, owns the Lease.
     pub(super) fn set_vips(&self, vips: CowSet<IpAddr>) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let old = std::mem::replace(&mut state.vips, vips);
         self.disable_in_kernel(old.difference(&state.vips))?;
 
@@ -102,7 +102,7 @@ impl OwnershipWriter {
     /// Detaches this writer from the address registry, so that an election that is still stopping cannot affect the
     /// next one for the same Lease.
     pub(super) fn disconnect(&self) {
-        if let Some(registry) = self.lock().registry.take() {
+        if let Some(registry) = self.state.lock().registry.take() {
             registry.forget();
         }
     }
@@ -110,7 +110,7 @@ impl OwnershipWriter {
     /// Lets the kernel answer for the VIPs, after a check has found that safe. `number` identifies the tenure, an
     /// uninterrupted period of holding the Lease, for which the check was made. Does nothing if that has ended.
     pub(super) fn enable_vips(&self, number: u64) {
-        let state = self.lock();
+        let state = self.state.lock();
         let is_enabled = self.tenure.send_if_modified(|tenure| {
             let is_current = tenure.is_active && tenure.number == number;
             tenure.are_vips_enabled |= is_current;
@@ -166,7 +166,7 @@ impl OwnershipWriter {
     /// Records that this host owns the Lease until the end of `term`, and passes that on to the kernel and the address
     /// registry if the VIPs are enabled.
     fn accept_term(&self, term: Term, source: TermSource) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_renewal = state.term.as_ref().is_some_and(|(last, _uid)| last.until > now());
         state.term = Some((term, state.last_lease_uid.clone()));
         state.term_source = source;
@@ -205,10 +205,6 @@ impl OwnershipWriter {
             verified.mark_passed(|_| true);
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl kube_vip_kubernetes::Fence for OwnershipWriter {
@@ -230,7 +226,7 @@ impl kube_vip_kubernetes::Fence for OwnershipWriter {
     /// Ends this host's ownership of all of the Lease's addresses. Service addresses are withdrawn through the address
     /// registry, which has granted them. Control-plane addresses are withdrawn directly in the kernel.
     fn withdraw(&self) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.term = None;
         // End the period of holding the Lease. The next one must again check that all nodes agree on `svc_leases`.
         if self.needs_shard_check {
@@ -257,7 +253,7 @@ impl Observer for OwnershipWriter {
     /// Passes a new version of the Lease to the address registry, and to the record of which VIPs have passed conflict
     /// detection.
     fn observe(&self, lease: &Snapshot) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.last_lease_uid.clone_from(&lease.uid);
         if let Some(registry) = &state.registry {
             registry.observe(lease);

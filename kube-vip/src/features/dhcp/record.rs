@@ -142,7 +142,6 @@ fn decode_server((id, next_hop): &(String, String)) -> Option<Server> {
 }
 
 /// A fuzz target: parses `bytes` as a lease record, and asserts that an expired lease never yields an address.
-#[doc(hidden)]
 #[cfg(feature = "testing")]
 pub(crate) fn dhcp_record(bytes: &[u8]) {
     if let Some(record) = Record::parse(&String::from_utf8_lossy(bytes)) {

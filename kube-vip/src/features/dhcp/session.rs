@@ -1,7 +1,6 @@
 //! One running client: connects its state machine to frames and to its record.
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -85,7 +84,7 @@ impl Session {
             attempts: settings.attempts,
             // Whether to check that no other host uses an offered address.
             probes: inputs.config.conflict_detection,
-            seed: RandomState::new().hash_one(now),
+            seed: fastrand::u64(..),
         };
         let mut session = Self {
             settings: Arc::clone(settings),

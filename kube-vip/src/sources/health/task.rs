@@ -1,7 +1,6 @@
 //! Probes one backend, and turns the results into its state.
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -203,7 +202,7 @@ impl State {
         // A check that holds its connection open is for an API server, which all nodes should not probe together.
         let holds_connection = settings.held;
         let delay = if holds_connection {
-            random_delay_within(settings.period)
+            settings.period.mul_f64(fastrand::f64())
         } else {
             STAGGER * start_index
         };
@@ -366,13 +365,4 @@ fn log_change(check: &Check, before: &Health, after: &Health, has_server_stopped
         None if took_one_probe => info!("backend is up: {check} succeeded"),
         None => info!("backend is up: {check} succeeded {} times", check.how.rise),
     }
-}
-
-/// Returns a random duration that is shorter than `period`.
-fn random_delay_within(period: Duration) -> Duration {
-    const RANDOM_BITS: u32 = 24;
-
-    let random = RandomState::new().hash_one(0) >> (u64::BITS - RANDOM_BITS);
-    let fraction = random as f64 / f64::from(1_u32 << RANDOM_BITS);
-    period.mul_f64(fraction)
 }

@@ -1,7 +1,7 @@
 //! Node addresses on additional interfaces, which the Node status lacks. Agents publish them in an annotation, so
 //! that they can reach each other on every link that has VIPs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -11,37 +11,72 @@ use tokio::sync::watch;
 use crate::config::{Config, Peer, is_network};
 use crate::sources::links::Links;
 use crate::sources::peer_annotation;
+use crate::sources::routes::next_hops::NextHops;
 
-/// Maximum number of addresses that a node publishes.
+/// How many addresses, subnets and routers a node publishes, of each.
 const MAX_ADDRESSES: usize = 16;
 
-/// Returns a channel with this node's addresses on additional interfaces, which it publishes to its peers. It follows
-/// `links`, because an interface for Services may be added while the agent runs.
+/// What other agents must know of this node's networks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OwnNetworks {
+    /// Those with a subnet that are neither its main addresses nor in its Pod CIDRs.
+    pub(crate) addresses: Vec<IpAddr>,
+    subnets: Vec<IpNet>,
+    routers: BTreeSet<IpAddr>,
+}
+
+impl OwnNetworks {
+    fn new(local: &Peer, links: &Links, next_hops: &NextHops) -> Self {
+        let is_for_pods =
+            |subnet: &&IpNet| local.pods.iter().any(|pods| pods.contains(&subnet.addr()));
+        let own = || subnets(links).filter(|subnet| !is_for_pods(subnet));
+        let additional =
+            own().map(IpNet::addr).filter(|address| !local.addresses.contains(address));
+        Self {
+            addresses: additional.take(MAX_ADDRESSES).collect(),
+            subnets: own().map(IpNet::trunc).take(MAX_ADDRESSES).collect(),
+            routers: next_hops.all.clone(),
+        }
+    }
+
+    /// The subnets, and the routers as single addresses. Pod networks route through every other node, by its address or
+    /// the first of its Pod CIDR; those are reserved anyway, and would crowd out the rest.
+    pub(crate) fn subnets_and_routers(&self, nodes: &Nodes) -> Vec<IpNet> {
+        let mut routers = self.routers.clone();
+        for node in nodes.values() {
+            for address in
+                node.addresses.iter().copied().chain(node.pods.iter().map(IpNet::network))
+            {
+                routers.remove(&address);
+            }
+        }
+        let routers = routers.into_iter().take(MAX_ADDRESSES).map(IpNet::from);
+        self.subnets.iter().copied().chain(routers).collect()
+    }
+}
+
+/// Follows this node's networks, because an interface or route may be added while the agent runs.
 pub(super) fn watch_own(
     local: Peer,
     mut links: watch::Receiver<Links>,
-) -> watch::Receiver<Vec<IpAddr>> {
-    let (sender, receiver) = watch::channel(own_addresses(&local, &links.borrow()));
+    mut next_hops: watch::Receiver<NextHops>,
+) -> watch::Receiver<OwnNetworks> {
+    let (sender, receiver) =
+        watch::channel(OwnNetworks::new(&local, &links.borrow(), &next_hops.borrow()));
     tokio::spawn(async move {
-        while links.changed().await.is_ok() && !sender.is_closed() {
-            let addresses = own_addresses(&local, &links.borrow());
-            if addresses != *sender.borrow() {
-                sender.send_replace(addresses);
+        loop {
+            tokio::select! {
+                Ok(()) = links.changed() => {}
+                Ok(()) = next_hops.changed() => {}
+                () = sender.closed() => return,
+            }
+            let networks = OwnNetworks::new(&local, &links.borrow(), &next_hops.borrow());
+            if networks != *sender.borrow() {
+                sender.send_replace(networks);
             }
         }
     });
     receiver
-}
-
-/// Returns this node's additional addresses: those with a subnet that are neither its main addresses nor in its Pod
-/// CIDRs.
-fn own_addresses(local: &Peer, links: &Links) -> Vec<IpAddr> {
-    subnets(links)
-        .map(IpNet::addr)
-        .filter(|address| !local.addresses.contains(address))
-        .filter(|address| !local.pods.iter().any(|network| network.contains(address)))
-        .take(MAX_ADDRESSES)
-        .collect()
 }
 
 /// Addresses on additional interfaces, by node name.
@@ -114,7 +149,11 @@ mod tests {
     #[test]
     fn a_node_publishes_the_addresses_that_its_object_lacks() {
         let published: Vec<_> =
-            own_addresses(&config().local_peer, &links()).iter().map(ToString::to_string).collect();
+            OwnNetworks::new(&config().local_peer, &links(), &NextHops::default())
+                .addresses
+                .iter()
+                .map(ToString::to_string)
+                .collect();
         assert_eq!(published, ["10.1.0.1", "fd01::1"]);
     }
 

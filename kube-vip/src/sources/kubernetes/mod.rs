@@ -16,7 +16,7 @@ mod feature_steps;
 pub(crate) mod fuzzing;
 pub(crate) mod keepalived_vip;
 mod lease_name;
-mod link_addresses;
+pub(crate) mod link_addresses;
 mod mistaken_edits;
 mod network;
 mod node;

@@ -1,10 +1,11 @@
 //! Adds the settings of `--bgp` and `--table` to a node's configuration.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kube_vip_bgp::{Attributes, Community};
 use kube_vip_kubernetes::secrets::Values;
 use kube_vip_kubernetes::services::{Service, boolean};
+use parking_lot::Mutex;
 
 use super::control_plane::NAME;
 use super::watches::Snapshot;
@@ -140,7 +141,7 @@ impl SecretRouters {
         snapshot: &Snapshot<'_>,
         notices: &mut Vec<String>,
     ) -> Vec<Router> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
 
         if let Some(name) = &bgp.secret
             && let Some(values) = snapshot.secret
@@ -162,9 +163,7 @@ fn parse_secret(secret: Option<&Values>, bgp: &Bgp) -> Result<Vec<Router>, Vec<S
     let Some(bytes) = secret.and_then(|Values(values)| values.get(PEERS)) else {
         return Err(vec![format!("not found, or has no key {PEERS}")]);
     };
-    let Some(text) = decode(bytes) else {
-        return Err(vec!["invalid UTF-8".to_owned()]);
-    };
+    let text = decode(bytes).map_err(|error| vec![error.to_string()])?;
 
     settings::routers(&text, bgp.other_family)
 }

@@ -5,12 +5,13 @@
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use kube_vip_common::probe::{Message, WORDS};
 use nix::errno::Errno;
 use nix::sys::socket::{SockaddrStorage, recvfrom};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
@@ -103,7 +104,7 @@ impl Inbox {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -167,24 +167,12 @@ impl From<Condition> for Finding {
     }
 }
 
-impl From<Finding> for Condition {
-    fn from(Finding { severity, check, evidence, fix }: Finding) -> Self {
-        Self { severity, topic: check, ..Code::Unknown.condition("", evidence, fix) }
-    }
-}
-
 impl From<&ObjectProblem> for Condition {
     fn from(problem: &ObjectProblem) -> Self {
         let code =
             if problem.is_refused { Code::InvalidConfiguration } else { Code::FieldNotApplied };
         code.about(&problem.name, problem.to_string())
     }
-}
-
-/// It is no [`Request`](super::Request), because released callers match on all of those.
-#[derive(Serialize, Deserialize)]
-pub(super) struct ConditionsRequest {
-    pub(super) conditions: Scope,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

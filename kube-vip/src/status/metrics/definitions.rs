@@ -220,7 +220,6 @@ pub(super) const FEATURE_PROBLEMS: Definition = Definition::new(
 
 /// The description of a metric family.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Definition {
     pub kind: Kind,
     pub name: &'static str,

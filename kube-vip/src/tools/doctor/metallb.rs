@@ -41,19 +41,19 @@ async fn find_problems(
 ) -> Result<Vec<Condition>> {
     let nodes = list(client, "/api/v1/nodes", Query::All).await?;
 
-    // The "policy" is the set of address pools and their rules. Wait for its first version.
+    let policy = policy(namespace, access).await?;
+
+    let problems =
+        policy.problems.iter().map(|problem| Condition::from(problem).under(Topic::OtherBalancer));
+    Ok(problems.chain(nodes.iter().flat_map(|node| node_address_findings(&policy, node))).collect())
+}
+
+/// Reads MetalLB's pools and their rules from `namespace`.
+pub(in crate::tools) async fn policy(namespace: &str, access: &Access) -> Result<Policy> {
     let sources = Sources { metallb: Some(namespace.to_owned()), ..Sources::default() };
     let mut watch = PolicyWatch::start(access.clone(), sources);
     let policy = watch.policy.wait_for(Option::is_some).await?;
-
-    let mut findings = Vec::new();
-    if let Some(policy) = &*policy {
-        for problem in &policy.problems {
-            findings.push(Condition::from(problem).under(Topic::OtherBalancer));
-        }
-        findings.extend(nodes.iter().flat_map(|node| node_address_findings(policy, node)));
-    }
-    Ok(findings)
+    Ok(policy.clone().unwrap_or_default())
 }
 
 /// Warns of each address of `node` that lies in a pool.

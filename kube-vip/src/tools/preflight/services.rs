@@ -17,6 +17,7 @@ use crate::settings::Takeover;
 use crate::sources::kubernetes::balancers::{self, BalancerPrediction};
 use crate::sources::kubernetes::{Admitted, preview_admission};
 use crate::status::{Code, Condition};
+use crate::tools::doctor::metallb;
 use crate::tools::doctor::migration::blocking_policy;
 use crate::tools::doctor::network_policies::NetworkPolicies;
 
@@ -34,16 +35,24 @@ pub(super) async fn check(
     let Subject { server, proposal, nodes, .. } = subject;
     let served_names = services_to_serve(subject, prediction);
 
-    // Find out which Services the agents would refuse, and which addresses belong to nodes or the control plane.
-    let validated =
-        preview_admission(server, &proposal.manager, nodes, &prediction.services, policy).await;
-
-    // Simulate the address allocator. If the agents use MetalLB's pools, all Services keep their addresses instead.
-    let allocation = if subject.service_settings.metallb.is_some() {
-        Preview::default()
-    } else {
-        preview(&subject.services, &served_names, policy, &validated.reserved)
+    let metallb_policy = match &subject.service_settings.metallb {
+        Some(namespace) => Some(metallb::policy(namespace, server).await?),
+        None => None,
     };
+    let rules = metallb_policy.as_ref().unwrap_or(policy);
+
+    // Find out which Services the agents would refuse, and which addresses belong to nodes or the control plane.
+    let mut validated =
+        preview_admission(server, &proposal.manager, nodes, &prediction.services, rules).await;
+    let mut allocation = preview(&subject.services, &served_names, rules, &validated.reserved);
+    // With MetalLB's pools, all Services keep their addresses, and only the allocator gives one to the others.
+    if metallb_policy.is_some() {
+        let mut problems = std::mem::take(&mut allocation).problems;
+        problems.retain(|name, _| {
+            prediction.services.get(name).is_some_and(|service| service.ingress.is_empty())
+        });
+        validated.refusals.extend(problems);
+    }
 
     // Parse the raw Service objects, so that those which the agents would leave are listed too.
     for (name, service) in survey::services(&subject.services).iter() {

@@ -3,7 +3,6 @@
 
 mod allocation;
 mod fixed_ports;
-#[doc(hidden)]
 pub mod policy;
 mod relay;
 mod requests;

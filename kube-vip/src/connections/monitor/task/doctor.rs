@@ -1,7 +1,6 @@
 //! Runs the probes that `kube-vip doctor` requests, and replies with their verdicts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 impl Task {
     /// Stores a request of `kube-vip doctor` under a random id, by which the peers report that they have finished it.
     pub(super) fn add_doctor_request(&mut self, request: Request) {
-        let random_id = RandomState::new().hash_one(0) as u32;
+        let random_id = fastrand::u32(..);
         self.doctor_requests.insert(random_id, request);
     }
 

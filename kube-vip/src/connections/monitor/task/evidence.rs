@@ -77,7 +77,7 @@ async fn complete_evidence(
     backend: Backend,
     verdict: Verdict,
 ) -> Evidence {
-    let traffic = shared.counts().traffic(&port.backend_address(backend.address));
+    let traffic = shared.counts.lock().traffic(&port.backend_address(backend.address));
     let fails_real_clients =
         matches!(traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
     // The test packets have reached the backend, yet real clients get no answer. A dead gateway has the same effect as
@@ -106,14 +106,14 @@ async fn complete_evidence(
 /// Whether a UDP backend answers a request from this host, although it has replied to none of its recent clients.
 async fn ignores_udp_clients(shared: &Shared, port: Port, backend: SocketAddr) -> bool {
     let key = port.backend_address(backend);
-    let is_silent_to_clients = shared.counts().is_silent(&key);
+    let is_silent_to_clients = shared.counts.lock().is_silent(&key);
     if !is_silent_to_clients || !udp_requests::answers(port, backend).await {
         return false;
     }
 
     // Wait before blaming the backend, since its replies to clients may only be slow.
     sleep(udp_requests::TIMEOUT).await;
-    shared.counts().is_silent(&key)
+    shared.counts.lock().is_silent(&key)
 }
 
 /// Whether the gateway to some client with an unfinished handshake does not answer ARP or neighbour discovery.

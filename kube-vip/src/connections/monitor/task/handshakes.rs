@@ -33,7 +33,7 @@ impl Task {
 
         let Some(counters) = &self.counters else { return };
         // Beyond that, judge each backend by how it has treated most of its recent clients.
-        let mut behaviours = self.shared.counts().update(
+        let mut behaviours = self.shared.counts.lock().update(
             reading,
             |id| resolve_or_remove(counters, id),
             is_cleanup_due,

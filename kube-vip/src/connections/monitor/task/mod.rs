@@ -239,7 +239,7 @@ impl Task {
         // Update the schedule with the requests of `kube-vip doctor` and with how real clients have fared.
         let (requested_ports, finished_requests) = self.schedule_doctor_probes(&inputs, now);
         self.schedule.set_traffic(|(port, backend)| {
-            self.shared.counts().traffic(&port.backend_address(backend))
+            self.shared.counts.lock().traffic(&port.backend_address(backend))
         });
         // The host's firewall may ban some clients on purpose, which is no fault of a backend.
         self.schedule.ignore_banned_clients(&inputs);

@@ -38,7 +38,7 @@ impl Task {
 
     /// Forgets the failed handshakes of a backend that passes its probe again.
     fn end_failure_streak(&self, (port, backend): Target) {
-        self.shared.counts().end_failure_streak(&port.backend_address(backend));
+        self.shared.counts.lock().end_failure_streak(&port.backend_address(backend));
     }
 
     /// If a backend has begun to fail since the `previous` verdicts, probes the other failed backends of its frontend

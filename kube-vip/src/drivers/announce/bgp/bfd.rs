@@ -1,15 +1,15 @@
 //! Single-hop BFD (RFC 5881), on a thread of its own: a busy agent must not look like a dead link.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use kube_vip_bgp::bfd::{PORT, Packet, SOURCE_PORTS, Session, State, TTL, Timers};
+use parking_lot::Mutex;
 use socket2::{Domain, SockFilter, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Handle};
@@ -73,7 +73,7 @@ impl Bfd {
         remote.set_port(PORT);
 
         // All sessions run on one dedicated thread, which the first session starts.
-        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut thread = self.thread.lock();
         let thread = match &mut *thread {
             Some(thread) => thread,
             empty_slot => empty_slot.insert(Thread::start()?),
@@ -81,7 +81,7 @@ impl Bfd {
         let _in_runtime = thread.runtime.enter();
 
         let receiver = get_or_open_receiver(&mut thread.receivers, local)?;
-        let session = Session::new(timers, random_discriminator(remote));
+        let session = Session::new(timers, NonZeroU32::MIN.saturating_add(fastrand::u32(..)));
         let send_socket = open_send_socket(local)?;
 
         let (health_sender, health) = watch::channel(Health::default());
@@ -111,12 +111,6 @@ fn get_or_open_receiver(
     receivers.retain(|_, receiver| receiver.strong_count() > 0);
     receivers.insert(local, Arc::downgrade(&receiver));
     Ok(receiver)
-}
-
-/// Returns a random discriminator, the nonzero number that identifies a session in BFD packets.
-fn random_discriminator(remote: SocketAddr) -> NonZeroU32 {
-    let random = RandomState::new().hash_one(remote) as u32;
-    NonZeroU32::new(random).unwrap_or(NonZeroU32::MIN)
 }
 
 impl Thread {

@@ -1,9 +1,8 @@
 //! Reports the state, problems and counters of the data plane.
 
-use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
+use kube_vip_common::stats::Reason;
 
 use super::Driver;
-use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::attach::{Attachment, Egress, Ingress, Role, Target};
 use crate::drivers::dataplane::ebpf::cgroup::Sockets;
 use crate::drivers::dataplane::ebpf::counters;
@@ -146,13 +145,6 @@ impl Driver {
         &self.sockets
     }
 
-    /// The packets and bytes received for a frontend.
-    pub fn frontend_traffic(&self, port: &TransportAddr) -> Traffic {
-        let Some(kernel) = &self.kernel else { return Traffic::default() };
-        let id = kernel.map_sync.frontend_id(port);
-        id.map(|id| counters::frontend(&kernel.object.maps, id)).unwrap_or_default()
-    }
-
     /// The used entries and the limit of each table.
     pub(crate) fn usage(&self) -> impl Iterator<Item = (&'static str, (u64, u64))> {
         self.kernel.iter().flat_map(|kernel| {
@@ -163,13 +155,6 @@ impl Driver {
     /// The number of established flows that were lost for lack of room.
     pub(crate) fn evicted_flows(&self) -> u64 {
         self.kernel.as_ref().map_or(0, |kernel| kernel.object.maps.flow_tables.evicted())
-    }
-
-    /// The packets and bytes to and from a backend.
-    pub fn backend_traffic(&self, backend: &TransportAddr) -> BackendTraffic {
-        let Some(kernel) = &self.kernel else { return BackendTraffic::default() };
-        let id = kernel.map_sync.backend_id(backend);
-        id.map(|id| counters::backend(&kernel.object.maps, id)).unwrap_or_default()
     }
 
     /// The non-zero packet counters, by reason.

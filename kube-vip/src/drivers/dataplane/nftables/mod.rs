@@ -26,10 +26,11 @@ pub(super) mod untranslated;
 mod writer;
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_common::lease::Lease;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tracing::{info, warn};
 
 use self::rules::{ClockReading, LeasesByIndex};
@@ -297,7 +298,7 @@ impl NftFence {
     /// Sets the VIPs and interfaces that the nftables rules cover, and waits until the kernel has them. This host can
     /// then announce a VIP only while it has a lease for it.
     pub(crate) fn set_vips(&self, spec: FenceSpec) -> io::Result<()> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if state.spec == spec && state.failure.is_none() {
             return Ok(());
         }
@@ -307,7 +308,7 @@ impl NftFence {
 
     /// Queues the load balancing rules for the next write, so that they are in place when a lease starts.
     pub(crate) fn set_balancer(&self, balancer: BalancerSpec) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if state.balancer.as_deref() != Some(&balancer) {
             state.balancer = Some(Arc::new(balancer));
         }
@@ -316,17 +317,17 @@ impl NftFence {
     /// Writes pending changes, and restores rules that another program removed. Returns the reason if load balancing
     /// is disabled.
     pub(crate) fn write_now(&self) -> Option<String> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.retry_balancer = true;
         match self.shared.write_and_wait(state, WRITE_TIMEOUT) {
-            Ok(()) => self.shared.lock().balancer_error.clone(),
+            Ok(()) => self.shared.state.lock().balancer_error.clone(),
             Err(error) => Some(error.to_string()),
         }
     }
 
     /// The hook of the fence rules, if they are installed.
     pub(crate) fn fence_hook(&self) -> Option<FenceHook> {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         if state.failure.is_some() {
             return None;
         }
@@ -336,18 +337,18 @@ impl NftFence {
     /// Returns the lease at `index` with its latest known deadline. That may be the one in the kernel, one that is
     /// being written, or one that is only queued.
     pub(crate) fn latest(&self, index: u32) -> Lease {
-        self.shared.lock().latest(index)
+        self.shared.state.lock().latest(index)
     }
 
     /// The version of a lease that the kernel has acknowledged.
     pub(crate) fn written(&self, index: u32) -> Lease {
-        self.shared.lock().written_leases.get(&index).copied().unwrap_or_default()
+        self.shared.state.lock().written_leases.get(&index).copied().unwrap_or_default()
     }
 
     /// Writes a lease, the deadline until which this host may answer for a VIP, to nftables. A renewal is only queued,
     /// whereas starting or ending a lease waits for the kernel.
     pub(crate) fn set(&self, index: u32, lease: Lease) -> io::Result<()> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let now = boot_time();
         let is_valid_in_kernel =
             state.written_leases.get(&index).is_some_and(|old| old.holds_at(now));
@@ -366,7 +367,7 @@ impl NftFence {
     /// Ends the leases with these indices in one nftables transaction, by setting their deadlines to the present, and
     /// waits for the kernel. Those that have already expired are skipped.
     pub(crate) fn end_all(&self, indices: &[u32]) -> io::Result<()> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let now = boot_time();
         let mut ended_count = 0;
         for &index in indices {
@@ -389,7 +390,7 @@ impl NftFence {
     ///
     /// This only queues the change, so that many leases share one nftables transaction.
     pub(crate) fn queue(&self, index: u32, lease: Lease) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.requested_leases.insert(index, lease);
         state.requested_changes += 1;
         self.shared.requested.notify_one();
@@ -397,12 +398,12 @@ impl NftFence {
 
     /// Leaves the lease at `index` out of future nftables writes. This does not trigger a write.
     fn forget(&self, index: u32) {
-        self.shared.lock().requested_leases.remove(&index);
+        self.shared.state.lock().requested_leases.remove(&index);
     }
 
     /// Removes all rules and leases.
     pub(crate) fn close(&self) -> io::Result<()> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.is_removing_rules = true;
         self.shared.write_and_wait(state, WRITE_TIMEOUT)
     }
@@ -410,7 +411,7 @@ impl NftFence {
     /// Makes the writer thread close its netlink socket, and waits for that. The socket owns the tables, so another
     /// process can change them only afterwards.
     pub(crate) fn release(&self) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.is_handing_over = true;
         // After a handover, every request reports a failure, including this one.
         let _ = self.shared.write_and_wait(state, WRITE_TIMEOUT);
@@ -418,11 +419,6 @@ impl NftFence {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // The state is consistent even after a panic, so poisoning is ignored.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Asks the writer thread to write `state` to nftables without delay, and waits up to `timeout` for the result.
     fn write_and_wait(
         &self,
@@ -434,11 +430,8 @@ impl Shared {
         let change_number = state.requested_changes;
         self.requested.notify_one();
 
-        let (state, wait_result) = self
-            .done
-            .wait_timeout_while(state, timeout, |state| state.last_attempted_change < change_number)
-            .unwrap_or_else(PoisonError::into_inner);
-        if wait_result.timed_out() {
+        let is_pending = |state: &mut State| state.last_attempted_change < change_number;
+        if self.done.wait_while_for(&mut state, is_pending, timeout).timed_out() {
             let text = format!("nftables update timed out after {timeout:?}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
@@ -453,11 +446,11 @@ impl Shared {
     /// deadlines as wall-clock times, so a step means that they must be written again. `wall_offset` is the wall
     /// clock's offset from boot time when they were written.
     fn wait_for_change(&self, wall_offset: u64) -> MutexGuard<'_, State> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while state.requested_changes == state.last_attempted_change {
             // Unless a lease in the kernel has yet to expire, the clock need not be polled.
             if !state.has_upcoming_deadline() {
-                state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
+                self.requested.wait(&mut state);
                 continue;
             }
 
@@ -465,8 +458,7 @@ impl Shared {
                 break;
             }
 
-            let waited = self.requested.wait_timeout(state, CLOCK_CHECK_INTERVAL);
-            (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            self.requested.wait_for(&mut state, CLOCK_CHECK_INTERVAL);
         }
         state
     }
@@ -490,7 +482,7 @@ fn run_writer(mut writer: Writer, shared: &Shared) {
         if !state.is_urgent {
             drop(state);
             std::thread::sleep(COALESCE_WINDOW);
-            state = shared.lock();
+            state = shared.state.lock();
         }
 
         if state.is_handing_over {
@@ -509,7 +501,7 @@ fn run_writer(mut writer: Writer, shared: &Shared) {
 
         // Publish the result, and wake the callers that wait for it.
         let is_last_request = request.is_removing_rules;
-        let mut state = shared.lock();
+        let mut state = shared.state.lock();
         state.record_attempt(request, result, &writer);
         shared.done.notify_all();
         if is_last_request {

@@ -271,9 +271,9 @@ fn many_leases_end_in_one_transaction() {
         }
         rules.write_now();
         assert_eq!(bench.answering(), VIPS);
-        let requests = rules.shared.lock().requested_changes;
+        let requests = rules.shared.state.lock().requested_changes;
         fence.withdraw_all(&Vec::from_iter(bench.spec.vips.keys().copied())).unwrap();
-        assert_eq!(rules.shared.lock().requested_changes, requests + 1);
+        assert_eq!(rules.shared.state.lock().requested_changes, requests + 1);
         assert!(bench.answering().is_empty());
     });
 }

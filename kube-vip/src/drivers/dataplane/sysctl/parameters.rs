@@ -51,6 +51,11 @@ impl Sysctls {
         let mut messages = Vec::new();
         let may_have_filter =
             self.changed.keys().any(|path| sysctl_name(path).ends_with("forwarding"));
+        // Another program, such as Docker, has since enabled forwarding for the whole host.
+        if read(&Path::new(IPV4).join("all/forwarding")).is_some_and(|value| value != "0") {
+            self.changed
+                .retain(|path, _| !(path.starts_with(IPV4) && path.ends_with("forwarding")));
+        }
         for (path, old) in std::mem::take(&mut self.changed) {
             // Skip sysctls that are unchanged or whose interface is gone.
             let Some(current) = read(&path).filter(|current| *current != old) else { continue };

@@ -2,14 +2,12 @@
 
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use parking_lot::{Condvar, Mutex};
 use tracing::warn;
-
-use crate::drivers::proxy::lock;
 
 /// Lines beyond this are dropped and counted.
 const MAX_PENDING_BYTES: usize = 4 << 20;
@@ -39,7 +37,7 @@ struct Queue {
 
 /// Queues a line and wakes the writer thread, which starts on first use. A full queue drops the line.
 pub(super) fn submit(line: &str) {
-    let mut queue = lock(&QUEUE);
+    let mut queue = QUEUE.lock();
     if queue.pending.len() + line.len() > MAX_PENDING_BYTES {
         queue.dropped += 1;
         return;
@@ -57,14 +55,12 @@ pub(super) fn submit(line: &str) {
 
 /// The lines that were lost, because standard output was too slow or failed.
 pub(crate) fn dropped_lines() -> u64 {
-    lock(&QUEUE).dropped
+    QUEUE.lock().dropped
 }
 
 /// Waits briefly until all lines are written. Blocks.
 pub(crate) fn flush_access_log() {
-    drop(
-        CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.has_unwritten_lines),
-    );
+    CHANGED.wait_while_for(&mut QUEUE.lock(), |queue| queue.has_unwritten_lines, FLUSH_TIMEOUT);
 }
 
 /// The access log's writer thread: waits for lines, writes them in batches, and warns once if any were lost.
@@ -84,18 +80,17 @@ fn run() {
 
 /// Waits for a first line, and then a little longer for more. Takes them all out of the queue.
 fn wait_for_batch() -> Vec<u8> {
-    let queue = CHANGED.wait_while(lock(&QUEUE), |queue| !queue.has_unwritten_lines);
-    drop(queue.unwrap_or_else(PoisonError::into_inner));
+    CHANGED.wait_while(&mut QUEUE.lock(), |queue| !queue.has_unwritten_lines);
     thread::sleep(BATCH_TIME);
 
-    std::mem::take(&mut lock(&QUEUE).pending)
+    std::mem::take(&mut QUEUE.lock().pending)
 }
 
 /// Counts the `unwritten` lines of a batch as dropped, and returns how many lines were dropped since the start.
 ///
 /// If no further line is queued, it marks the writer as idle, and wakes those that wait for a flush.
 fn finish_batch(unwritten: &[u8]) -> u64 {
-    let mut queue = lock(&QUEUE);
+    let mut queue = QUEUE.lock();
     let unwritten_lines = unwritten.iter().filter(|byte| **byte == b'\n').count();
     queue.dropped += unwritten_lines as u64;
 

@@ -4,7 +4,7 @@ use std::future::{pending, poll_fn};
 use std::os::fd::RawFd;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Version};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -25,7 +26,6 @@ use super::{gateway, headers, request};
 use crate::drivers::proxy::access_log::{End, Record};
 use crate::drivers::proxy::attempts::Attempts;
 use crate::drivers::proxy::listener::Session;
-use crate::drivers::proxy::lock;
 use crate::drivers::proxy::selector::{Server, ServerReservation};
 use crate::drivers::proxy::settings::{Mode, Settings};
 use crate::drivers::proxy::timer::poll_deadline;
@@ -158,7 +158,7 @@ impl Exchange {
     /// Takes the tunnel that the last response has opened, for a CONNECT or a protocol upgrade. Returns `None` if it
     /// has opened none.
     pub(super) fn take_tunnel(&self) -> Option<Box<Tunnel>> {
-        lock(&self.tunnel).take()
+        self.tunnel.lock().take()
     }
 
     /// Answers one request, with a backend's response or the proxy's own error page. An error closes the client's
@@ -193,7 +193,7 @@ impl Exchange {
         let is_uploading = self.activity.state().upload.is_running;
         // A session is outdated once its listener has stopped, or serves another load balancer.
         let should_close = is_uploading || self.session.is_outdated();
-        should_close && lock(&self.tunnel).is_none()
+        should_close && self.tunnel.lock().is_none()
     }
 
     /// Builds the proxy's error page for a failed request, and counts and logs the failure.
@@ -322,7 +322,7 @@ impl Exchange {
             let server = hyper::upgrade::on(&mut response);
             let activity = self.activity.clone();
             let tunnel = Tunnel { client, server, activity, reservation, record };
-            *lock(&self.tunnel) = Some(Box::new(tunnel));
+            *self.tunnel.lock() = Some(Box::new(tunnel));
         }
 
         // The tunnel has the record and the connection, so the response's own body gets neither.

@@ -6,13 +6,14 @@
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use hyper::header::HeaderMap;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper::{Request, StatusCode, Version};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::headers;
@@ -47,7 +48,7 @@ impl Drop for PendingRequest {
     /// Stops queueing interim (1xx) responses for this request.
     fn drop(&mut self) {
         // A response is queued only while its request's id is the current one.
-        self.0.queue().current_request_id += 1;
+        self.0.shared.queue.lock().current_request_id += 1;
     }
 }
 
@@ -68,7 +69,7 @@ impl Interim {
         }
 
         let interim = self.clone();
-        let request_id = self.queue().current_request_id;
+        let request_id = self.shared.queue.lock().current_request_id;
         hyper::ext::on_informational(request, move |response| {
             // hyper sends 100 itself, and 101 is handled as the final response.
             let status = response.status();
@@ -97,16 +98,12 @@ impl Interim {
         headers::strip_hop_by_hop(&mut headers);
         let head = serialize_head(status, &headers);
 
-        let mut queue = self.queue();
+        let mut queue = self.shared.queue.lock();
         let has_room = queue.bytes.len() + head.len() <= MAX_QUEUED_BYTES;
         if queue.current_request_id == request_id && has_room {
             queue.bytes.extend_from_slice(&head);
             self.shared.response_queued.notify_one();
         }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -141,7 +138,7 @@ impl<S: Write + Unpin> Connection<S> {
     /// Writes the queued interim (1xx) responses to the client. They are discarded instead if hyper is in the middle of
     /// writing a message.
     fn poll_write_interim(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut queue = self.interim.queue();
+        let mut queue = self.interim.shared.queue.lock();
         if self.is_mid_message {
             // The final response has already started.
             queue.bytes.clear();

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd as _, RawFd};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -18,7 +19,6 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use super::body::RequestBody;
 use super::server_stream::ServerStream;
 use crate::config::Trust;
-use crate::drivers::proxy::lock;
 use crate::drivers::proxy::selector::Server;
 use crate::drivers::proxy::settings::{Mode, Settings};
 use crate::drivers::proxy::socket::{self, Client};
@@ -80,7 +80,7 @@ impl Pool {
     /// Removes the most recently used idle connection to `server`, or to any server if that is `None`. Returns it with
     /// the time at which it became idle.
     fn remove_newest(&self, server: Option<&Arc<Server>>) -> Option<(Instant, Connection)> {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         let index = idle.connections.iter().rposition(|(_, connection)| {
             server.is_none_or(|server| Arc::ptr_eq(server, &connection.server))
         })?;
@@ -135,7 +135,7 @@ impl Pool {
 
     /// Returns a TLS connector that verifies servers with `trust`. Its settings are cached for each `Trust`.
     fn connector(&self, trust: &Trust) -> io::Result<TlsConnector> {
-        let mut tls = lock(&self.tls);
+        let mut tls = self.tls.lock();
         let settings =
             tls.entry(trust.clone()).or_insert_with(|| tls::Settings::new(trust.clone()));
         settings.get().map(TlsConnector::from).map_err(io::Error::other)
@@ -149,7 +149,7 @@ impl Connection {
     /// The connection is dropped instead if it is closed, or the pool is full or gone.
     pub(super) fn release(mut self) {
         let Some(pool) = self.pool.upgrade() else { return };
-        let mut idle = lock(&pool.idle);
+        let mut idle = pool.idle.lock();
         if self.sender.is_closed() || idle.connections.len() >= MAX_IDLE {
             return;
         }
@@ -192,7 +192,7 @@ async fn sweep(pool: Weak<Pool>) {
         sleep(IDLE_TIMEOUT / 4).await;
         let Some(pool) = pool.upgrade() else { return };
 
-        let mut idle = lock(&pool.idle);
+        let mut idle = pool.idle.lock();
         idle.connections.retain(|(idle_since, _)| idle_since.elapsed() < IDLE_TIMEOUT);
         if idle.connections.is_empty() {
             idle.has_sweeper = false;

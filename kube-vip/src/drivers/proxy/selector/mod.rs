@@ -8,10 +8,11 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -21,9 +22,9 @@ use self::affinity::ServerId;
 use self::backend::Backend;
 pub(super) use self::backend::Server;
 use self::state::{Choice, State, Waiter};
+use super::Load;
 use super::access_log::End;
 use super::settings::Settings;
-use super::{Load, lock};
 use crate::config::HttpBackend;
 use crate::plan::Proxy;
 
@@ -66,7 +67,7 @@ pub(crate) struct Verdict {
 
 impl Selector {
     pub(super) fn settings(&self) -> Arc<Settings> {
-        Arc::clone(&lock(&self.state).settings)
+        Arc::clone(&self.state.lock().settings)
     }
 
     /// Applies a load balancer's new backends and settings, and then serves the queued clients for which there is room
@@ -77,7 +78,7 @@ impl Selector {
         settings: Arc<Settings>,
         groups: &mut Groups,
     ) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.update(proxy, settings, groups, Instant::now());
 
         let freed_server = None;
@@ -87,7 +88,7 @@ impl Selector {
     /// Drains all backends of a load balancer that was removed. The first call starts the `drainTimeout`, and a call
     /// after it has passed ends the remaining connections.
     pub(super) fn drain(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let now = Instant::now();
         for backend in &mut state.backends {
             backend.draining_since.get_or_insert(now);
@@ -105,7 +106,7 @@ impl Selector {
     ) -> Result<ServerReservation, End> {
         // The lock must be released before the wait.
         let (receiver, queue_timeout) = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             // `required_server` is the one server that the client must wait for, if it cannot take any other.
             let required_server = match state.choose(client, avoided) {
                 Choice::Server(server) => return Ok(self.reservation(server)),
@@ -128,24 +129,24 @@ impl Selector {
 
     /// Whether a server other than the `avoided` ones could take a connection.
     pub(super) fn has_other_server(&self, avoided: &[Arc<Server>]) -> bool {
-        lock(&self.state).backends.iter().any(|backend| state::is_candidate(backend, avoided))
+        self.state.lock().backends.iter().any(|backend| state::is_candidate(backend, avoided))
     }
 
     /// Whether a client with session affinity has not yet connected successfully to the server that was chosen for it.
     /// Until it has, it may be moved to another.
     pub(super) fn is_new_client(&self, client: IpAddr) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         // The table has a lock of its own, because the load balancers of an affinity group share it.
-        let affinity_table = lock(&state.affinity_table);
+        let affinity_table = state.affinity_table.lock();
         !affinity_table.is_confirmed(client)
     }
 
     /// Notes that a client with session affinity has reached a server.
     pub(super) fn confirm(&self, client: IpAddr, server: &Arc<Server>) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut backends = state.backends.iter();
         if let Some(backend) = backends.find(|backend| Arc::ptr_eq(&backend.server, server)) {
-            lock(&state.affinity_table).confirm(client, backend.id);
+            state.affinity_table.lock().confirm(client, backend.id);
         }
     }
 
@@ -154,7 +155,7 @@ impl Selector {
     ///
     /// Without this, the client's hash would select the failed server again.
     pub(super) fn move_new_client(&self, client: IpAddr, failed: &Arc<Server>) {
-        lock(&self.state).move_new_client(client, failed);
+        self.state.lock().move_new_client(client, failed);
     }
 
     /// Counts a request that must use this server, whatever its state.
@@ -181,7 +182,7 @@ impl Selector {
 
     /// Returns the number of open connections of each server, and the number of queued clients.
     pub(super) fn load(&self) -> Load {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut load = Load { queued: state.queued() as u64, ..Load::default() };
         for backend in &state.backends {
             *load.open.entry(backend.address()).or_default() +=
@@ -192,17 +193,17 @@ impl Selector {
 
     /// Exports which clients are bound to which server, for the agent that replaces this one.
     pub(super) fn sessions(&self) -> Sessions {
-        let state = lock(&self.state);
-        let clients = lock(&state.affinity_table).entries();
+        let state = self.state.lock();
+        let clients = state.affinity_table.lock().entries();
         Sessions { clients, last: state.last_server }
     }
 
     /// Imports which clients are bound to which server, as the previous agent has exported it with [`Self::sessions`].
     pub(super) fn restore(&self, sessions: Sessions) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.last_server = sessions.last;
 
-        let mut affinity_table = lock(&state.affinity_table);
+        let mut affinity_table = state.affinity_table.lock();
         for (client, server, lifetime) in sessions.clients {
             affinity_table.insert(client, server, lifetime);
             affinity_table.confirm(client, server);
@@ -213,7 +214,7 @@ impl Selector {
     /// applies them with [`Self::follow`], because it runs no health checks of its own.
     pub(super) fn verdicts(&self) -> BTreeMap<SocketAddr, Verdict> {
         let mut verdicts = BTreeMap::new();
-        for backend in &lock(&self.state).backends {
+        for backend in &self.state.lock().backends {
             let HttpBackend { authority, prefix, tls, .. } = backend.server.target.clone();
             let Backend { weight, is_revoked, is_pending, .. } = *backend;
             let verdict = Verdict { share: weight, is_revoked, is_pending, authority, prefix, tls };
@@ -227,7 +228,7 @@ impl Selector {
     ///
     /// After an upgrade, the old agent runs no health checks of its own, and follows its successor this way.
     pub(super) fn follow(self: &Arc<Self>, server_states: &BTreeMap<SocketAddr, Verdict>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         add_missing_backends(&mut state.backends, server_states);
 
         for backend in &mut state.backends {
@@ -275,7 +276,7 @@ fn add_missing_backends(
 impl Drop for ServerReservation {
     /// Frees the place on the server, and offers it to the queued clients.
     fn drop(&mut self) {
-        let state = lock(&self.selector.state);
+        let state = self.selector.state.lock();
         self.server.open_connections.fetch_sub(1, Ordering::Relaxed);
         self.selector.serve_queue(state, Some(&self.server));
     }

@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::ServerReservation;
 use super::affinity::{Clients, Groups, ServerId};
 use super::backend::{self, Backend, Server};
 use crate::config::{Algorithm, HttpBackend};
-use crate::drivers::proxy::lock;
 use crate::drivers::proxy::settings::Settings;
 use crate::plan::{Proxy, Upstream};
 use crate::view::Health;
@@ -135,7 +135,7 @@ impl State {
                 None => Arc::default(),
             };
         }
-        lock(&self.affinity_table).remove_expired(now);
+        self.affinity_table.lock().remove_expired(now);
 
         self.settings = settings;
         self.set_backends(proxy, now);
@@ -196,7 +196,7 @@ impl State {
     pub(super) fn choose(&mut self, client: IpAddr, avoided: &[Arc<Server>]) -> Choice {
         let settings = &*self.settings;
         // The table of each client's server is used only with session affinity.
-        let mut affinity_table = settings.affinity.map(|_| lock(&self.affinity_table));
+        let mut affinity_table = settings.affinity.map(|_| self.affinity_table.lock());
         let previous_id = if settings.options.algorithm == Algorithm::Single {
             // With this algorithm, all clients stay on the server of the last connection.
             self.last_server
@@ -237,7 +237,7 @@ impl State {
         let failed_id = self.backends[position].id;
 
         // Another connection of the client may have reached the server, or moved the client, meanwhile.
-        let mut table = lock(&self.affinity_table);
+        let mut table = self.affinity_table.lock();
         if table.is_confirmed(client) || table.get(client) != Some(failed_id) {
             return;
         }

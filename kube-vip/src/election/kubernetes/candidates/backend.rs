@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture, join_all, select_all};
@@ -67,7 +66,7 @@ impl Election for Candidates {
     /// Returns this host's role for each VIP. It follows from the role for the VIP's Lease, and from which Service
     /// addresses the address registry has granted to this host.
     fn standings(&self, config: &Config) -> VipRoles {
-        let mut cache = self.role_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.role_cache.lock();
         let grants = self.registry.as_ref().map(Registry::grants);
 
         let mut by_lease = BTreeMap::new();

@@ -6,11 +6,12 @@ mod main_lease;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_kubernetes::Participation;
 use kube_vip_kubernetes::lease::{LeaseName, ShardChecker, ShardCount, SharedWatch};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

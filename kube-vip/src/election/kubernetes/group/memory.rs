@@ -124,7 +124,7 @@ pub(super) async fn save_periodically(
         let is_stopping = timeout_at(deadline, &mut stop).await.is_ok();
 
         let state = {
-            let directory = shared.directory();
+            let directory = shared.directory.lock();
             shared.group.with(|group| SavedState::capture(&private_key, &directory, group))
         };
         if state != saved {

@@ -13,7 +13,7 @@ mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -22,6 +22,7 @@ use kube_vip_kubernetes::lease::{
 };
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_quorum::transport::Keys;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -352,7 +353,7 @@ impl AgentGroup {
         }
 
         let contacts = roster::contacts(annotations);
-        let mut directory = self.shared.directory();
+        let mut directory = self.shared.directory.lock();
         directory.read_contacts(&contacts);
         self.shared.group.with(|group| directory.apply_to(group));
         self.shared.contacts.send_replace(Some(contacts));
@@ -366,7 +367,7 @@ impl AgentGroup {
 
     /// Whether a MAC address is that of an agent.
     pub(crate) fn is_agent(&self, mac: Mac) -> bool {
-        self.shared.directory().agents.values().any(|agent| agent.macs.contains(&mac))
+        self.shared.directory.lock().agents.values().any(|agent| agent.macs.contains(&mac))
     }
 
     /// How long it took to notice that this host's `interface` is dead although it has a carrier. Zero if it is not
@@ -393,7 +394,7 @@ impl AgentGroup {
 
     /// Whether any other agent is heard.
     pub(super) fn is_any_peer_alive(&self) -> bool {
-        let directory = self.shared.directory();
+        let directory = self.shared.directory.lock();
         self.shared.group.with(|group| directory.agents.keys().any(|node| group.hears(now(), node)))
     }
 
@@ -419,7 +420,7 @@ impl AgentGroup {
     /// Whether this host reaches neither the API server nor the agent that should be running on `node`.
     pub(crate) fn is_absent_in_outage(&self, node: &str) -> bool {
         let has_agent =
-            self.shared.directory().agents.get(node).is_some_and(|agent| agent.is_expected);
+            self.shared.directory.lock().agents.get(node).is_some_and(|agent| agent.is_expected);
         if !has_agent {
             return false;
         }
@@ -498,10 +499,6 @@ impl Shared {
         }
     }
 
-    fn directory(&self) -> MutexGuard<'_, Directory> {
-        self.directory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Updates the known agents from the latest Nodes, and passes them to the election. Does nothing until the Nodes
     /// have been listed.
     fn read_nodes(&self, nodes: Option<&watch::Receiver<Option<Nodes>>>) {
@@ -509,7 +506,7 @@ impl Shared {
         let latest = receiver.borrow();
         let Some(nodes) = latest.as_ref() else { return };
 
-        let mut directory = self.directory();
+        let mut directory = self.directory.lock();
         directory.read_nodes(nodes, |node| self.group.with(|group| group.is_holder(node)));
         self.group.with(|group| directory.apply_to(group));
     }

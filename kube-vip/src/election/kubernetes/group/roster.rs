@@ -1,7 +1,6 @@
 //! Keeps this agent's contact info on the control plane's Lease.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -114,8 +113,6 @@ pub(super) async fn keep_listed(
 
         // The pause limits the writes if two agents share a node name and overwrite each other. Its jitter separates
         // agents that start together.
-        let random = RandomState::new().hash_one(());
-        let jitter_percent = (random % 100) as u32;
-        sleep(RETRY_INTERVAL + RETRY_INTERVAL * jitter_percent / 100).await;
+        sleep(RETRY_INTERVAL.mul_f64(1.0 + fastrand::f64())).await;
     }
 }

@@ -325,8 +325,18 @@ impl Task {
 
         self.filter.competitors = competitors;
         self.filter.filter_all_services();
-        // Also publish which of our usual Leases a competitor uses, so that the agent can avoid them.
-        send_if_changed(&self.taken_leases, self.filter.taken_leases());
+        let mut taken = self.filter.taken_leases();
+        // On a mere suspicion, the Services that we serve are not handed back. Under another Lease they would have a
+        // second owner, and count as ours for good.
+        let go_kube_vip = self.filter.competitors.get(&Balancer::KubeVip);
+        if self.has_published_services()
+            && go_kube_vip.is_some_and(|go| go.state == State::Suspected)
+        {
+            taken.services &= self.taken_leases.borrow().services;
+        }
+
+        // At the start, the Leases must be known when the Services appear.
+        send_if_changed(&self.taken_leases, taken);
         send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::{Name, Service, Services, Slices};
 
@@ -16,12 +17,13 @@ use super::{
     AdmissionInputs, ClusterState, Leased, interfaces, is_ours, refused_edits, server_address,
     unserved_service,
 };
-use crate::config::{self, ServiceCondition};
+use crate::config::{self, Announce, ServiceCondition, is_network};
 use crate::plan::features;
 use crate::sources::duplicates::ProbeResults;
 use crate::sources::kubernetes::link_addresses::LinkAddresses;
 use crate::sources::kubernetes::ports::{awaits_endpoints, has_endpoints};
 use crate::sources::kubernetes::{addresses, wireguard};
+use crate::sources::peer_annotation;
 
 static NO_ADDRESSES: LinkAddresses = LinkAddresses::new();
 
@@ -78,11 +80,22 @@ impl<'a> Checker<'a> {
         // its node then publishes as its own address.
         let node_link_addresses =
             if inputs.wireguard.is_some() { &NO_ADDRESSES } else { inputs.node_link_addresses };
+        let published: BTreeSet<_> = nodes.values().flat_map(peer_annotation::networks).collect();
+        let (mut subnets, routers): (Vec<_>, _) = published.into_iter().partition(is_network);
+        let mut next_hops = inputs.next_hops.clone();
+        next_hops.all.extend(routers.iter().map(IpNet::addr));
+        // Routes make an address work from any node, so no node on its subnet need ever be asked.
+        if rules.announce != Announce::Link
+            || inputs.pools.is_some_and(|pools| pools.policy.is_in_use())
+        {
+            subnets.clear();
+        }
+
         let sources = AddressSources {
             nodes,
             node_link_addresses,
             links,
-            next_hops: &inputs.next_hops,
+            next_hops,
             control_plane,
             other_control_planes: &cluster.control_planes,
             api_server: inputs.api_server_url.as_deref().and_then(server_address),
@@ -99,7 +112,7 @@ impl<'a> Checker<'a> {
             pool_rules: None,
             interfaces: interfaces::allowed(rules, interface),
             named_leases: BTreeSet::new(),
-            duplicate_check: ConflictCheck::new(services, probe_results, links),
+            duplicate_check: ConflictCheck::new(services, probe_results, links, subnets),
         }
     }
 
@@ -115,8 +128,12 @@ impl<'a> Checker<'a> {
             services.iter().filter(|(_, service)| is_ours(service, rules)).collect();
         by_age.sort_by_key(|(name, service)| (&service.created, *name));
 
-        // In WireGuard mode, the tunnels decide which addresses there are.
-        if let Some(pools) = pools.filter(|pools| pools.policy.is_in_use() && wireguard.is_none()) {
+        // In WireGuard mode, the tunnels decide which addresses there are. Without statuses, a new request looks like
+        // an address that must stay.
+        if let Some(pools) = pools.filter(|pools| pools.policy.is_in_use())
+            && wireguard.is_none()
+            && rules.writes
+        {
             let holders: Vec<_> =
                 by_age.iter().map(|(name, service)| (*name, &***service)).collect();
             self.pool_rules = Some(PoolRules::new(pools.policy, &holders));

@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
 
 use crate::config::ServiceCondition;
 use crate::sources::duplicates::{ProbeResult, ProbeResults, ProbeTargets, Segment};
 use crate::sources::kubernetes::addresses;
-use crate::sources::kubernetes::link_addresses::LinkAddresses;
+use crate::sources::kubernetes::link_addresses::{LinkAddresses, subnets};
 use crate::sources::links::Links;
 
 /// Checks addresses against the probe results, and collects the addresses to probe.
@@ -20,6 +21,8 @@ pub(super) struct ConflictCheck<'a> {
     services: &'a Objects,
     results: &'a ProbeResults,
     links: &'a Links,
+    /// The subnets of all nodes.
+    subnets: Vec<IpNet>,
     /// Addresses in any Service's status. Agents may answer for these, so only their owner probes them, before its
     /// first claim.
     addresses_in_statuses: OnceCell<HashSet<IpAddr>>,
@@ -27,9 +30,14 @@ pub(super) struct ConflictCheck<'a> {
 }
 
 impl<'a> ConflictCheck<'a> {
-    pub(super) fn new(services: &'a Objects, results: &'a ProbeResults, links: &'a Links) -> Self {
+    pub(super) fn new(
+        services: &'a Objects,
+        results: &'a ProbeResults,
+        links: &'a Links,
+        subnets: Vec<IpNet>,
+    ) -> Self {
         let targets = BTreeMap::new();
-        Self { services, results, links, addresses_in_statuses: OnceCell::new(), targets }
+        Self { services, results, links, subnets, addresses_in_statuses: OnceCell::new(), targets }
     }
 
     /// Applies duplicate address detection to the `unchecked` among a Service's `vips`. Those that are still being
@@ -71,13 +79,24 @@ impl<'a> ConflictCheck<'a> {
         for vip in vips.iter().filter(|vip| !own_status.contains(vip)) {
             // The interface that the Service names is irrelevant: the kernel would stop using the most specific subnet.
             let segments = self.links.values().filter_map(|link| Segment::of(*vip, link));
-            let Some(segment) = segments.max_by_key(|segment| segment.network.prefix_len()) else {
-                continue;
-            };
+            let segment = segments.max_by_key(|segment| segment.network.prefix_len());
+            let is_local = || subnets(self.links).any(|subnet| subnet.contains(vip));
+            let remote_subnet =
+                self.subnets.iter().find(|subnet| subnet.contains(vip) && !is_local());
             // An agent may already answer for an address in another Service's status.
-            if self.addresses_in_statuses().contains(vip) {
+            if (segment.is_none() && remote_subnet.is_none())
+                || self.addresses_in_statuses().contains(vip)
+            {
                 continue;
             }
+            if let Some(subnet) = remote_subnet {
+                let text = format!(
+                    "waiting for a node on {subnet} to check that {vip} is free; if this lasts, select such nodes \
+                     with the annotation kube-vip.io/nodes"
+                );
+                return Err(ServiceCondition { reason: "AddressPending", text, waits: true });
+            }
+            let Some(segment) = segment else { continue };
 
             self.targets.insert(*vip, segment);
             match self.results.get(vip) {
@@ -156,7 +175,8 @@ mod tests {
         let other = kube_vip_kubernetes::services::Name { namespace: "a".into(), name: "b".into() };
         let services = [(other, self::service(&[], &["10.0.0.50"]))].into();
         let links = links();
-        let mut taken = ConflictCheck::new(&services, results, &links);
+        let mut taken =
+            ConflictCheck::new(&services, results, &links, vec!["10.2.0.0/24".parse().unwrap()]);
         let mut vips: Vec<IpAddr> = vips.iter().map(|it| it.parse().unwrap()).collect();
         let found = match taken.check(service, &vips.clone(), &mut vips) {
             Ok(left) if Arc::ptr_eq(&left, service) => "all".to_owned(),
@@ -177,6 +197,8 @@ mod tests {
             // Shared with another Service.
             (&["10.0.0.50"], "all", &[]),
             (&["10.1.0.9"], "AddressPending", &[3]),
+            // Only another node can probe this one.
+            (&["10.2.0.9"], "AddressPending", &[]),
             // Off-link addresses are not probed.
             (&["10.9.0.9"], "all", &[]),
         ] {

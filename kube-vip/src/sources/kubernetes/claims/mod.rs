@@ -16,7 +16,7 @@ mod refused_edits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
@@ -24,6 +24,7 @@ use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::permissions;
 use kube_vip_kubernetes::services::{Name, Service, Services as Objects, Slice, Slices};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::warn;
@@ -167,7 +168,7 @@ impl Claims {
 
     /// Exempts addresses from the pools' rules and from conflict detection, which their DHCP clients have done.
     pub(super) fn set_leased(&self, leased: Leased) {
-        self.state().leased = leased;
+        self.state.lock().leased = leased;
     }
 
     /// Keeps later subscriptions from reporting the present cluster state as a change.
@@ -230,12 +231,12 @@ impl Claims {
     /// Returns true if all Services must be checked again, and false if only those at the addresses from
     /// [`Self::take_dirty_addresses`].
     pub(super) async fn changed(&self, subscription: &mut Subscription) -> bool {
-        let due = self.state().next_expiry;
+        let due = self.state.lock().next_expiry;
         tokio::select! {
             Ok(()) = subscription.cluster.changed() => true,
             Ok(()) = subscription.probe_results.changed() => false,
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                self.state().next_expiry = None;
+                self.state.lock().next_expiry = None;
                 true
             }
             else => std::future::pending().await,
@@ -245,7 +246,7 @@ impl Claims {
     /// Returns the addresses whose Services must be checked again, because a port reservation or the result of
     /// duplicate address detection has changed since the last call. Later checks use the new results.
     pub(super) fn take_dirty_addresses(&self) -> Vec<IpAddr> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let new = self.probe_results.borrow().clone();
         let old = std::mem::replace(&mut state.probe_results, new);
 
@@ -271,8 +272,8 @@ impl Claims {
         only_addresses: Option<&BTreeSet<IpAddr>>,
     ) -> AdmissionResult {
         let cluster = self.cluster.borrow();
-        let probe_results = self.state().probe_results.clone();
-        let leased = self.state().leased.clone();
+        let probe_results = self.state.lock().probe_results.clone();
+        let leased = self.state.lock().leased.clone();
         let mut checker = Checker::new(services, inputs, &cluster, &probe_results, &leased);
         let Checked { mut requests, refused, warnings } = checker.check_all(services, slices);
 
@@ -281,7 +282,7 @@ impl Claims {
         self.request_lookups(named_leases, duplicate_check, inputs, only_addresses);
 
         // Find the Services that have no endpoints, but may still have open connections.
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if only_addresses.is_none() {
             // Only a full list shows which Services were deleted.
             state.draining.forget_deleted_services(services);
@@ -327,7 +328,7 @@ impl Claims {
     /// Remembers the Services in the newly evaluated `config`. One that has just lost its endpoints gets a reservation,
     /// with which it keeps its ports for a while.
     pub(super) fn record_services(&self, config: &Config) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let State { served, reservations, dirty_addresses, draining, .. } = &mut *state;
 
         // A Service that is gone has no connections to drain.
@@ -343,10 +344,6 @@ impl Claims {
         // The Services at these addresses must be evaluated again.
         dirty_addresses.extend(affected);
         served.clone_from(&config.services);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -93,16 +93,9 @@ impl<'a> PoolRules<'a> {
     /// A Service of another namespace that holds `address`, and has not agreed to share it with `guest`.
     fn objector(&self, guest: &Holder<'_>, address: IpAddr) -> Option<&'a Name> {
         let namespace = &guest.name.namespace;
-        let others = || {
-            self.holders
-                .get(&address)
-                .into_iter()
-                .flatten()
-                .filter(|other| other.name != guest.name)
-        };
-
+        let holders = self.holders.get(&address)?;
         // The namespace that came first needs no consent from its guests.
-        if others().next()?.name.namespace == *namespace {
+        if holders.first()?.name.namespace == *namespace {
             return None;
         }
 
@@ -112,7 +105,7 @@ impl<'a> PoolRules<'a> {
                 || (self.policy.allows_sharing(namespace)
                     && self.policy.allows_sharing(&holder.name.namespace))
         };
-        others().find(|holder| !consents(holder)).map(|holder| holder.name)
+        holders.iter().find(|holder| !consents(holder)).map(|holder| holder.name)
     }
 }
 

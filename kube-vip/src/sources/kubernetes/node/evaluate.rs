@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::env;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 
 use kube_vip_kubernetes::nodes::{self, Nodes};
 use kube_vip_kubernetes::pools::policy::Kind;
@@ -20,7 +20,6 @@ use crate::sources::dns::{Names, Wanted};
 use crate::sources::kubernetes::catalog::{Catalog, EvaluationInputs};
 use crate::sources::kubernetes::claims::AdmissionInputs;
 use crate::sources::kubernetes::control_plane::{self, Host};
-use crate::sources::kubernetes::feature_steps::FeatureSteps;
 use crate::sources::kubernetes::link_addresses::{self, LinkAddresses};
 use crate::sources::kubernetes::pools::Pools;
 use crate::sources::kubernetes::routing;
@@ -57,7 +56,7 @@ impl Node {
         cluster: &mut ClusterWatches,
         published: &LinkAddresses,
     ) -> Result<(Config, ServicePorts), ConfigError> {
-        self.catalog().invalidate();
+        self.catalog.lock().invalidate();
         let (dns_names, result) = cluster.evaluate_all(|snapshot| {
             (self.dns_names_to_resolve(snapshot), self.build_config(snapshot, published))
         });
@@ -86,7 +85,7 @@ impl Node {
             return None;
         }
 
-        let mut catalog = self.catalog();
+        let mut catalog = self.catalog.lock();
         // At a "dirty" address, a port reservation or the result of duplicate address detection has changed.
         let dirty_addresses = self.claims.take_dirty_addresses();
 
@@ -131,7 +130,7 @@ impl Node {
         // configuration afterwards. So start from the catalog's own last input and output, which lack those additions.
         // `evaluate_with_features` stores the new ones.
         let (last_rewritten_services, config_without_features) =
-            self.feature_steps().last.take()?;
+            self.feature_steps.lock().last.take()?;
         let delta = Delta { previous_services: last_rewritten_services, ..delta };
         let (mut config, ports) = self.evaluate_with_features(services, &inputs, |rewritten| {
             catalog.evaluate_incrementally(
@@ -189,7 +188,7 @@ impl Node {
         };
 
         // Rewrite the Services.
-        let resolved = self.feature_steps().resolve(
+        let resolved = self.feature_steps.lock().resolve(
             services,
             context,
             feature_inputs,
@@ -199,7 +198,7 @@ impl Node {
         self.claims.set_leased(resolved.leased());
 
         let (mut config, ports) = evaluate(&resolved.services)?;
-        self.feature_steps().apply(&mut config, resolved, context, feature_inputs);
+        self.feature_steps.lock().apply(&mut config, resolved, context, feature_inputs);
         Some((config, ports))
     }
 
@@ -207,14 +206,6 @@ impl Node {
     fn all_control_plane_vips(&self, own: &[IpAddr]) -> Vec<IpAddr> {
         let cluster = self.claims.cluster_state();
         cluster.borrow().control_planes.keys().chain(own).copied().collect()
-    }
-
-    fn feature_steps(&self) -> MutexGuard<'_, FeatureSteps> {
-        self.feature_steps.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn catalog(&self) -> MutexGuard<'_, Catalog> {
-        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Bundles what is needed to evaluate Services, besides the Services themselves. Returns `None` if Services are
@@ -447,7 +438,7 @@ impl Node {
         // Optional features such as DHCP rewrite the Services before they are evaluated.
         self.evaluate_with_features(services, inputs, |rewritten| {
             let mut config = base.clone();
-            let ports = self.catalog().add_all(&mut config, inputs, (rewritten, slices));
+            let ports = self.catalog.lock().add_all(&mut config, inputs, (rewritten, slices));
             Some((config, ports))
         })
     }

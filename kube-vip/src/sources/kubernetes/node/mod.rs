@@ -5,15 +5,15 @@ mod evaluate;
 mod interfaces;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, OnceLock};
 
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease::{LeaseName, Shards};
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::policy::PolicyWatch;
 use kube_vip_kubernetes::services::Services;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -46,8 +46,7 @@ pub(crate) struct Watches {
     pub services: Option<watch::Receiver<Option<Services>>>,
     /// The addresses that no pool may give out.
     pub reserved: Reserved,
-    /// This node's addresses on additional interfaces.
-    pub link_address_updates: watch::Receiver<Vec<IpAddr>>,
+    pub own_networks: watch::Receiver<link_addresses::OwnNetworks>,
 }
 
 /// The further watches that the allocator needs.
@@ -281,8 +280,11 @@ impl Node {
 
     /// Collects the watches that other parts of the agent need too, so that each resource is watched only once.
     fn shared_watches(&self, cluster: &ClusterWatches, config: &Config) -> Watches {
-        let link_address_updates =
-            link_addresses::watch_own(config.local_peer.clone(), self.links.clone());
+        let own_networks = link_addresses::watch_own(
+            config.local_peer.clone(),
+            self.links.clone(),
+            self.next_hops.clone(),
+        );
         // These watches tell the allocator which addresses no pool may give out.
         let reserved = Reserved {
             server: self.server.clone(),
@@ -294,12 +296,7 @@ impl Node {
             cluster: self.claims.cluster_state(),
         };
 
-        Watches {
-            nodes: cluster.nodes(),
-            services: cluster.services(),
-            reserved,
-            link_address_updates,
-        }
+        Watches { nodes: cluster.nodes(), services: cluster.services(), reserved, own_networks }
     }
 
     /// Rebuilds the configuration whenever one of its inputs changes, and sends each difference from `current` to

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kube_vip_base::CowSet;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
@@ -90,7 +91,7 @@ impl LinkAnnouncer {
     /// Replaces the set of announcements. New ones start with an immediate burst, existing ones keep their schedule,
     /// and removed ones stop before this returns.
     pub(super) fn announce(&mut self, desired: &CowSet<Announcement>, interval: Duration) {
-        self.shared.lock().apply(desired, interval, Instant::now());
+        self.shared.state.lock().apply(desired, interval, Instant::now());
         self.shared.changed.notify_one();
     }
 }
@@ -101,13 +102,13 @@ impl Announcer for LinkAnnouncer {
     }
 
     fn trouble(&self) -> Option<String> {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         let (interface, error) = state.send_errors.first_key_value()?;
         Some(format!("failed to announce on interface {interface}: {error}; retrying"))
     }
 
     fn defend(&self, address: IpAddr) {
-        self.shared.lock().schedule_defence(address, Instant::now());
+        self.shared.state.lock().schedule_defence(address, Instant::now());
         self.shared.changed.notify_one();
     }
 
@@ -125,15 +126,8 @@ impl Drop for LinkAnnouncer {
         // that it sends nothing after this returns.
         let no_announcements = CowSet::new();
         let unused_interval = Duration::MAX;
-        self.shared.lock().apply(&no_announcements, unused_interval, Instant::now());
+        self.shared.state.lock().apply(&no_announcements, unused_interval, Instant::now());
         self.task.abort();
-    }
-}
-
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Every update leaves the state consistent, so lock poisoning can be ignored.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -141,7 +135,7 @@ impl Shared {
 /// is due or the announcements change.
 async fn run(shared: Arc<Shared>) {
     loop {
-        let next_due = shared.lock().send_due(Instant::now());
+        let next_due = shared.state.lock().send_due(Instant::now());
         match next_due {
             Some(at) if at <= Instant::now() => tokio::task::yield_now().await,
             Some(at) => tokio::select! {

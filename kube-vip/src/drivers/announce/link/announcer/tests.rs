@@ -16,7 +16,7 @@ struct Recorder {
 
 impl Wire for Recorder {
     fn send(&mut self, interface: u32, frame: &[u8]) -> io::Result<()> {
-        if *self.down.lock().unwrap() {
+        if *self.down.lock() {
             return Err(io::Error::from_raw_os_error(libc::ENETDOWN));
         }
         let at = self.start.elapsed().as_millis();
@@ -138,7 +138,8 @@ async fn a_changed_interval_applies_immediately() {
     bench.apply(&["2001:db8::1"]);
     bench.pass(2_100).await;
     bench.times();
-    let desired: CowSet<_> = bench.announcer.shared.lock().scheduled.keys().cloned().collect();
+    let desired: CowSet<_> =
+        bench.announcer.shared.state.lock().scheduled.keys().cloned().collect();
     bench.announcer.announce(&desired, Duration::from_millis(200));
     bench.pass(1_000).await;
     assert!((4..=5).contains(&bench.times().len()));
@@ -150,11 +151,11 @@ async fn a_changed_interval_applies_immediately() {
 #[tokio::test(start_paused = true)]
 async fn a_recovered_link_gets_the_whole_burst() {
     let mut bench = Bench::new();
-    *bench.down.lock().unwrap() = true;
+    *bench.down.lock() = true;
     bench.apply(&["2001:db8::1"]);
     bench.pass(5_100).await;
     assert_eq!(bench.times(), [] as [u128; 0]);
-    *bench.down.lock().unwrap() = false;
+    *bench.down.lock() = false;
     bench.pass(2_900).await;
     let times = bench.times();
     assert_eq!(times.len(), 7, "{times:?}");
@@ -165,11 +166,11 @@ async fn a_recovered_link_gets_the_whole_burst() {
 async fn a_fenced_vip_is_not_announced() {
     let owned = Arc::new(Mutex::new(true));
     let asked = Arc::clone(&owned);
-    let mut bench = Bench::asking(move |_| *asked.lock().unwrap());
+    let mut bench = Bench::asking(move |_| *asked.lock());
     bench.apply(&["192.0.2.1"]);
     bench.pass(100).await;
     assert_eq!(bench.times().len(), 4);
-    *owned.lock().unwrap() = false;
+    *owned.lock() = false;
     bench.pass(10_000).await;
     assert_eq!(bench.times(), [] as [u128; 0]);
 }
@@ -198,7 +199,7 @@ async fn dropping_the_announcer_stops_announcements() {
 async fn a_send_error_is_reported_until_the_interface_recovers() {
     let mut bench = Bench::new();
     for is_down in [true, false] {
-        *bench.down.lock().unwrap() = is_down;
+        *bench.down.lock() = is_down;
         bench.apply(&["192.0.2.1"]);
         bench.pass(5000).await;
         assert_eq!(bench.announcer.trouble().is_some(), is_down);

@@ -12,9 +12,10 @@ mod session_table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::frontend::LastConnection;
@@ -50,10 +51,6 @@ struct Shared {
 }
 
 impl Sessions {
-    fn session_table(&self) -> MutexGuard<'_, SessionTable> {
-        self.0.session_table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Enables session affinity for a frontend, or updates its settings. `table_spec` has the inputs of its Maglev
     /// table. If those have changed, the frontend's entries in the eBPF map `AFFINITIES` are marked as outdated.
     pub(crate) fn configure_frontend(
@@ -62,7 +59,7 @@ impl Sessions {
         timeout: Duration,
         table_spec: &Arc<TableSpec>,
     ) {
-        let mut state = self.session_table();
+        let mut state = self.0.session_table.lock();
         let frontend_sessions = state.frontends.entry(frontend).or_default();
         frontend_sessions.timeout = timeout.as_secs() as u32;
 
@@ -74,7 +71,7 @@ impl Sessions {
 
     /// Disables session affinity for a frontend, and marks its entries in the eBPF map `AFFINITIES` for removal.
     pub(crate) fn remove_frontend(&self, port: &TransportAddr) {
-        let mut session_table = self.session_table();
+        let mut session_table = self.0.session_table.lock();
         if session_table.frontends.remove(port).is_some() {
             session_table.outdated_frontends.insert(*port);
         }
@@ -83,7 +80,9 @@ impl Sessions {
     /// Restores a session from a previous agent's map entry.
     pub(crate) fn adopt(&self, Session { port, client, server, seen }: Session) {
         let last = LastConnection { server, seen, replicated_at: seen, is_local: false };
-        self.session_table()
+        self.0
+            .session_table
+            .lock()
             .frontends
             .entry(port)
             .or_default()
@@ -93,13 +92,13 @@ impl Sessions {
 
     /// Whether any frontend's entries need an update.
     pub(crate) fn has_outdated_entries(&self) -> bool {
-        !self.session_table().outdated_frontends.is_empty()
+        !self.0.session_table.lock().outdated_frontends.is_empty()
     }
 
     /// Returns the desired entries of the eBPF map `AFFINITIES` for each frontend that needs an update, and marks those
     /// frontends as up to date. A frontend that no longer has session affinity gets an empty set of entries.
     pub(crate) fn take_outdated_entries(&self) -> Vec<Entries> {
-        let mut session_table = self.session_table();
+        let mut session_table = self.0.session_table.lock();
         let outdated_frontends = std::mem::take(&mut session_table.outdated_frontends);
 
         let mut all_entries = Vec::with_capacity(outdated_frontends.len());
@@ -115,17 +114,17 @@ impl Sessions {
 
     /// Marks frontends as needing an update again, after a failed write.
     pub(crate) fn mark_outdated(&self, ports: impl Iterator<Item = TransportAddr>) {
-        self.session_table().outdated_frontends.extend(ports);
+        self.0.session_table.lock().outdated_frontends.extend(ports);
     }
 
     /// The ports that have session affinity.
     pub fn ports(&self) -> BTreeSet<TransportAddr> {
-        self.session_table().frontends.keys().copied().collect()
+        self.0.session_table.lock().frontends.keys().copied().collect()
     }
 
     /// Whether session affinity is unused, because no frontend has it.
     pub fn are_unused(&self) -> bool {
-        self.session_table().frontends.is_empty()
+        self.0.session_table.lock().frontends.is_empty()
     }
 
     /// Sets the flow maps from which sessions are read.
@@ -136,7 +135,7 @@ impl Sessions {
     /// Stores `sessions`, each a client's latest backend. Wakes the waiting task if the eBPF map `AFFINITIES` then
     /// needs an update. `is_local` is true if the backends are on this host.
     pub fn note(&self, sessions: impl IntoIterator<Item = Session>, is_local: bool) {
-        let mut session_table = self.session_table();
+        let mut session_table = self.0.session_table.lock();
         // Some Services must give a client the same Pod at every port, so their sessions are copied to those ports.
         let with_copies = session_table.copy_to_sibling_ports(sessions);
         let needs_map_update = session_table.record_sessions(with_copies, is_local);
@@ -147,12 +146,12 @@ impl Sessions {
 
     /// Drains the queue of sessions that have yet to be sent to the peers.
     pub fn news(&self) -> Vec<Session> {
-        std::mem::take(&mut self.session_table().unreplicated)
+        std::mem::take(&mut self.0.session_table.lock().unreplicated)
     }
 
     /// Lists the affinity sessions whose backend is on this host.
     pub fn delivered(&self) -> Vec<Session> {
-        let session_table = self.session_table();
+        let session_table = self.0.session_table.lock();
         let mut local_sessions = Vec::new();
         for (port, clients) in &session_table.frontends {
             for (client, last) in &clients.last_connections {
@@ -166,7 +165,7 @@ impl Sessions {
 
     /// Removes timed-out sessions, and wakes the waiting task if their entries must leave the eBPF map `AFFINITIES`.
     fn expire(&self) {
-        let needs_map_update = self.session_table().expire(clock::seconds());
+        let needs_map_update = self.0.session_table.lock().expire(clock::seconds());
         if needs_map_update {
             self.0.update_needed.notify_one();
         }

@@ -43,7 +43,7 @@ impl Sessions {
         kind: FlowKind,
     ) -> Result<(), SysError> {
         let mut sessions = read_sessions(flow_maps, ports, kind)?;
-        self.session_table().remove_superseded(&mut sessions);
+        self.0.session_table.lock().remove_superseded(&mut sessions);
 
         // Store the sessions. Only those with a local backend are sent to the peers, which get the NAT flows anyway.
         let has_local_backends = kind == FlowKind::Local;
@@ -75,7 +75,7 @@ impl Sessions {
         })?;
 
         // The source of a single datagram may be forged, so only a limited number of new clients is admitted.
-        self.session_table().limit_half_open_sessions(&mut sessions, clock::seconds());
+        self.0.session_table.lock().limit_half_open_sessions(&mut sessions, clock::seconds());
 
         // Store the sessions, and queue them for the peers, because half-open flows lead to backends on this host.
         let has_local_backends = true;

@@ -248,7 +248,7 @@ mod tests {
         for (servers, expected) in [(&[1, 2][..], stayed), (&[2], moved)] {
             sessions.configure_frontend(PORT, DAY, &table_spec(servers));
             let mut found = vec![stayed, moved];
-            sessions.session_table().remove_superseded(&mut found);
+            sessions.0.session_table.lock().remove_superseded(&mut found);
             assert_eq!(found, [expected]);
         }
     }
@@ -258,8 +258,8 @@ mod tests {
         let (sessions, _) = visited(&[1, 2, 3]);
         sessions.configure_frontend(PORT, Duration::from_secs(50), &table_spec(&[1, 2, 3, 4]));
         assert!(!sessions.take_outdated_entries().remove(0).by_client.is_empty());
-        assert!(!sessions.session_table().expire(150));
-        assert!(sessions.session_table().expire(151), "some had entries");
+        assert!(!sessions.0.session_table.lock().expire(150));
+        assert!(sessions.0.session_table.lock().expire(151), "some had entries");
         assert!(sessions.take_outdated_entries().remove(0).by_client.is_empty());
         sessions.remove_frontend(&PORT);
         assert!(sessions.take_outdated_entries().remove(0).size.is_none() && sessions.are_unused());
@@ -275,7 +275,7 @@ mod tests {
         }
         found.extend(&came);
 
-        sessions.session_table().limit_half_open_sessions(&mut found, 200);
+        sessions.0.session_table.lock().limit_half_open_sessions(&mut found, 200);
         assert_eq!(found.len(), MAX_SESSIONS_FOR_DATAGRAMS);
         assert!(found.ends_with(&came));
     }

@@ -1,13 +1,11 @@
 //! Creates, renews and removes the [flow cache](kube_vip_common::flow_cache).
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::sync::Mutex;
 
 use aya::Ebpf;
 use kube_vip_common::flow_cache::{BUCKETS, Bucket, MAP_FLAGS, Seeds};
+use parking_lot::Mutex;
 
-use super::lock;
 use crate::drivers::dataplane::ebpf::maps::owned_fd;
 use crate::drivers::dataplane::ebpf::object::LoadError;
 use crate::drivers::dataplane::ebpf::sys::{self, RawMap, SysError};
@@ -43,7 +41,7 @@ impl FlowCache {
     /// Also empties the cache of open connections, because a race may have left an ended one there.
     pub(super) fn renew(&self, table_size: u32, stored_flows: u32) -> Result<(), SysError> {
         // This lock also serialises all changes of the cache's two hash seeds.
-        let is_agent_exiting = lock(&self.is_agent_exiting);
+        let is_agent_exiting = self.is_agent_exiting.lock();
         let mut seeds = self.seeds()?;
 
         // The seed for handshakes is 0 if there is no cache.
@@ -69,7 +67,7 @@ impl FlowCache {
     /// cached copies would keep them alive.
     pub(crate) fn pause(&self) -> Result<(), SysError> {
         // Only the lock is needed here, not its value: it serialises all changes of the cache's hash seeds.
-        let _guard = lock(&self.is_agent_exiting);
+        let _guard = self.is_agent_exiting.lock();
         // The programs treat this reserved value of the hash seed as the signal to pause.
         self.set_seeds(Seeds { connections: PAUSED, ..self.seeds()? })
     }
@@ -77,7 +75,7 @@ impl FlowCache {
     /// Pauses the flow cache permanently, so that the programs record all new handshakes in the ordinary flow tables.
     /// The next agent may be an older version, whose programs do not look in the cache.
     pub(crate) fn stop(&self) -> Result<(), SysError> {
-        *lock(&self.is_agent_exiting) = true;
+        *self.is_agent_exiting.lock() = true;
         self.pause()
     }
 
@@ -107,5 +105,5 @@ impl FlowCache {
 
 /// A random hash seed other than 0, which would mean that the cache is off.
 fn random_seed() -> u64 {
-    RandomState::new().hash_one(0).max(1)
+    fastrand::u64(1..)
 }

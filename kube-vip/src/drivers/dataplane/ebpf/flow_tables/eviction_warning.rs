@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use kube_vip_common::growth::Group;
 use tracing::warn;
 
-use super::{FlowTables, lock};
+use super::FlowTables;
 
 /// How long the status warns after an eviction.
 const EVICTION_WARNING_DURATION: Duration = Duration::from_mins(15);
@@ -21,11 +21,11 @@ pub(super) struct Evictions {
 impl FlowTables {
     /// The number of established flows that were lost for lack of room.
     pub(crate) fn evicted(&self) -> u64 {
-        lock(&self.evictions).count
+        self.evictions.lock().count
     }
 
     pub(crate) fn eviction_warning(&self) -> Option<String> {
-        let (evicted_at, limit) = lock(&self.evictions).last?;
+        let (evicted_at, limit) = self.evictions.lock().last?;
         (evicted_at.elapsed() < EVICTION_WARNING_DURATION).then(|| eviction_message(limit))
     }
 
@@ -39,7 +39,7 @@ impl FlowTables {
             warn!(flows, "{}", eviction_message(limit));
         }
 
-        let mut evictions = lock(&self.evictions);
+        let mut evictions = self.evictions.lock();
         evictions.count += flows;
         evictions.last = Some((Instant::now(), limit));
     }

@@ -7,7 +7,7 @@ use tracing::{info, warn};
 
 use super::load::Load;
 use super::sizes::{self, Demand};
-use super::{FlowTable, FlowTables, concurrently, lock};
+use super::{FlowTable, FlowTables, concurrently};
 use crate::config::Limits;
 use crate::drivers::dataplane::ebpf::attach::chain;
 use crate::drivers::dataplane::ebpf::sys::SysError;
@@ -19,7 +19,7 @@ impl FlowTables {
     /// checks. If resizing fails, that budget is therefore lifted, so that new flows evict old ones instead. Only the
     /// first of consecutive failures is logged.
     pub(super) fn check_and_resize(&self, group: Group, incoming: u32) {
-        let load = &mut lock(&self.groups[group as usize].load);
+        let load = &mut self.groups[group as usize].load.lock();
         let result = self.resize(group, incoming, load);
 
         if let Err(error) = &result {
@@ -59,8 +59,8 @@ impl FlowTables {
         incoming: u32,
         load: &mut Load,
     ) -> Result<u32, SysError> {
-        let limits = lock(&self.limits).clone();
-        let pins = lock(&self.pins).clone();
+        let limits = self.limits.lock().clone();
+        let pins = self.pins.lock().clone();
 
         // This is `None` while the tables can still grow.
         let usable_entries = self.usable_entries_at_full_size(group, &limits);

@@ -21,14 +21,15 @@ mod table;
 use std::os::fd::OwnedFd;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use aya::Ebpf;
 use kube_vip_common::growth::Group;
 use kube_vip_common::settings::MIGRATING_FLOWS;
+use parking_lot::Mutex;
 use tracing::warn;
 
 use self::cache::FlowCache;
@@ -146,7 +147,7 @@ impl FlowTables {
     /// Sets the directory in which the flow tables are pinned, as after a rename. `None` means that they are not
     /// pinned.
     pub(crate) fn set_pins(&self, pins: Option<&PathBuf>) {
-        *lock(&self.pins) = pins.cloned();
+        *self.pins.lock() = pins.cloned();
     }
 
     /// Records whether this host runs a service proxy such as kube-proxy. If it does, idle connections get conntrack's
@@ -157,9 +158,9 @@ impl FlowTables {
 
     /// Adopts new `limits`, and grows the flow tables to the sizes that those require.
     pub(crate) fn raise_limits(&self, limits: &Limits) -> Result<(), SysError> {
-        lock(&self.limits).clone_from(limits);
+        self.limits.lock().clone_from(limits);
         concurrently(Group::ALL, |group| {
-            let mut load = lock(&self.groups[group as usize].load);
+            let mut load = self.groups[group as usize].load.lock();
             let incoming = 0;
             self.make_room(group, incoming, &mut load)?;
             Ok(())
@@ -202,7 +203,7 @@ impl FlowTables {
     pub(crate) fn reserve_udp_stray<V: Version>(&self) -> bool {
         // In the table of strays, only UDP sessions are counted as open.
         let udp_sessions = &self.groups[V::STRAYS as usize].open_flow_count;
-        if udp_sessions.load(Ordering::Relaxed) >= sizes::max_flows(&lock(&self.limits)) / 2 {
+        if udp_sessions.load(Ordering::Relaxed) >= sizes::max_flows(&self.limits.lock()) / 2 {
             return false;
         }
 
@@ -233,7 +234,7 @@ impl FlowTables {
     /// Returns the name, the number of open flows and the limit, for local flows and for NAT flows. Each number is that
     /// of the busier IP version at the last check.
     pub(crate) fn usage(&self) -> [(&'static str, (u64, u64)); 2] {
-        let limits = lock(&self.limits);
+        let limits = self.limits.lock();
         let flows = self.open_flows(Group::Flows4).max(self.open_flows(Group::Flows6));
         let nat = self.open_flows(Group::Nat4).max(self.open_flows(Group::Nat6));
         [("flows", (flows, sizes::max_flows(&limits).into())), ("nat", (nat, limits.nat.into()))]
@@ -257,10 +258,6 @@ impl FlowTables {
             });
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs `step` for each item on a thread of its own, or on this one if none can be spawned, and returns the first

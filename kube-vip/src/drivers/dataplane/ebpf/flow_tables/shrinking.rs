@@ -9,7 +9,7 @@ use kube_vip_common::growth::{COUNTS_NEW, Group};
 use tracing::info;
 
 use super::classification::LocalFlows;
-use super::{FlowTable, FlowTables, LIFETIME, concurrently, lock, sizes};
+use super::{FlowTable, FlowTables, LIFETIME, concurrently, sizes};
 use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6, Version};
 use crate::drivers::dataplane::ebpf::sys::{self, SysError};
 
@@ -110,7 +110,7 @@ impl FlowTables {
 
     /// Resizes each of `tables` to the number of entries beside it, all at the same time.
     fn resize_tables(&self, tables: &[(&FlowTable, u32)]) -> Result<(), SysError> {
-        let pins = lock(&self.pins).clone();
+        let pins = self.pins.lock().clone();
         concurrently(tables, |(table, new_entries)| {
             let begin_result = table.begin_resize(*new_entries, pins.as_deref());
             // A resize that has begun must finish even after an error.
@@ -122,7 +122,7 @@ impl FlowTables {
     /// The tables of `group` that are larger than `flows` need, even with headroom. Each comes with the number of
     /// entries to shrink it to.
     fn oversized_tables(&self, group: Group, flows: u32) -> Vec<(&FlowTable, u32)> {
-        let limits = lock(&self.limits);
+        let limits = self.limits.lock();
         let mut tables = Vec::new();
         for table in self.tables(group) {
             let needed = sizes::entries(group, table.spec, &limits, flows.saturating_mul(HEADROOM));

@@ -2,10 +2,11 @@
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use aya::Pod;
 use kube_vip_common::growth::{CURRENT, PREVIOUS};
+use parking_lot::RwLock;
 
 use super::sizes::Spec;
 use crate::drivers::dataplane::ebpf::sys::{self, MapTemplate, RawMap, SysError};
@@ -35,16 +36,12 @@ impl FlowTable {
         Ok(Self { spec, outer_map, maps: RwLock::new(maps) })
     }
 
-    fn maps(&self) -> RwLockReadGuard<'_, Generations> {
-        self.maps.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn set_maps(&self, maps: Generations) {
-        *self.maps.write().unwrap_or_else(PoisonError::into_inner) = maps;
+        *self.maps.write() = maps;
     }
 
     pub(super) fn current(&self) -> Arc<RawMap> {
-        Arc::clone(&self.maps().current)
+        Arc::clone(&self.maps.read().current)
     }
 
     /// The number of flows that fit.
@@ -53,12 +50,12 @@ impl FlowTable {
     }
 
     pub(super) fn max_entries(&self) -> u32 {
-        self.maps().current.info.max_entries
+        self.maps.read().current.info.max_entries
     }
 
     /// Looks up `key` in the current map and, while a resize is in progress, then in the previous one.
     pub(crate) fn lookup<K: Pod, V: Pod + Default>(&self, key: &K) -> Result<Option<V>, SysError> {
-        let maps = self.maps();
+        let maps = self.maps.read();
         for map in maps.oldest_first().rev() {
             if let Some(value) = sys::lookup(map, self.spec.name, key)? {
                 return Ok(Some(value));
@@ -76,16 +73,16 @@ impl FlowTable {
         if self.lookup::<K, V>(key)?.is_some() {
             return Ok(false);
         }
-        sys::insert(self.maps().current.map().as_fd(), self.spec.name, key, value)
+        sys::insert(self.maps.read().current.map().as_fd(), self.spec.name, key, value)
     }
 
     pub(crate) fn update<K: Pod, V: Pod>(&self, key: &K, value: &V) -> Result<(), SysError> {
-        sys::update(self.maps().current.map().as_fd(), self.spec.name, key, value)
+        sys::update(self.maps.read().current.map().as_fd(), self.spec.name, key, value)
     }
 
     /// Like [`Self::update`], but does not bring back an entry that the programs have just removed.
     pub(super) fn replace<K: Pod, V: Pod>(&self, key: &K, value: &V) -> Result<(), SysError> {
-        sys::replace(self.maps().current.map().as_fd(), self.spec.name, key, value)
+        sys::replace(self.maps.read().current.map().as_fd(), self.spec.name, key, value)
     }
 
     pub(crate) fn update_batch<K: Pod, V: Pod>(
@@ -93,11 +90,11 @@ impl FlowTable {
         keys: &[K],
         values: &[V],
     ) -> Result<(), SysError> {
-        sys::update_batch(self.maps().current.map().as_fd(), self.spec.name, keys, values)
+        sys::update_batch(self.maps.read().current.map().as_fd(), self.spec.name, keys, values)
     }
 
     pub(crate) fn remove<K: Pod>(&self, key: &K) -> Result<(), SysError> {
-        self.maps().oldest_first().try_for_each(|map| sys::remove(map, self.spec.name, key))
+        self.maps.read().oldest_first().try_for_each(|map| sys::remove(map, self.spec.name, key))
     }
 
     /// Passes all keys and values to `each`, in batches. During a resize, an entry may be seen twice, with the newer
@@ -106,7 +103,7 @@ impl FlowTable {
         &self,
         mut each: impl FnMut(&[K], &[V]),
     ) -> Result<(), SysError> {
-        let maps = self.maps().clone();
+        let maps = self.maps.read().clone();
         maps.oldest_first().try_for_each(|map| sys::read_batches(map, self.spec.name, &mut each))
     }
 
@@ -210,7 +207,7 @@ impl FlowTable {
     /// current map take over the previous one's pin in `pins`, and removes the previous map from the outer array
     /// through which the programs reach both.
     pub(super) fn finish_resize(&self, pins: Option<&Path>) -> Result<(), SysError> {
-        let Generations { current, previous: Some(previous) } = self.maps().clone() else {
+        let Generations { current, previous: Some(previous) } = self.maps.read().clone() else {
             return Ok(());
         };
 

@@ -34,7 +34,7 @@ mod unrouted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use aya::maps::MapError;
@@ -50,6 +50,7 @@ use kube_vip_common::settings::{
 };
 use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::Vip;
+use parking_lot::RwLock;
 use tracing::info;
 
 use self::absent_nodes::AbsentNodes;

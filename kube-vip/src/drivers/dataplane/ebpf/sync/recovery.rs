@@ -1,7 +1,5 @@
 //! Continues with the maps that a previous agent has left.
 
-use std::sync::PoisonError;
-
 use kube_vip_common::backend::{DOWN, IN_USE};
 use kube_vip_common::node::{Node, Range4, Range6, THIS_NODE};
 use kube_vip_common::table::TableSize;
@@ -19,7 +17,7 @@ impl MapSync {
         self.recover_frontends(maps);
 
         // The pool is the shared storage for Maglev tables. Each of its cells holds one table.
-        let pool = self.pool.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let pool = self.pool.get_mut();
         if let Err(error) = pool.recover(maps, &self.table_pins) {
             warn!(%error, "failed to read the table pool; its free cells stay unused");
         }

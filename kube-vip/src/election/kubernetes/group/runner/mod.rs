@@ -284,7 +284,7 @@ impl Runner {
         source: Option<Mac>,
     ) -> Result<String, Rejection> {
         let now = now();
-        let mut directory = self.shared.directory();
+        let mut directory = self.shared.directory.lock();
         let (node, message) = directory.authenticate(now, bytes, source)?;
         self.shared.group.with(|group| group.receive(now, node, interface, &message));
         Ok(node.to_owned())
@@ -293,7 +293,7 @@ impl Runner {
     /// Signs `message` and sends it to the other agents as an Ethernet broadcast on the VIPs' links, where no host
     /// firewall applies, and by UDP to each agent. Those that seem cut off also get it through the gateway.
     fn send(&mut self, message: &Message, senders: &UdpSenders) {
-        let directory = self.shared.directory();
+        let directory = self.shared.directory.lock();
         let config = self.shared.config.borrow();
         if directory.agents.is_empty() {
             return;
@@ -383,7 +383,7 @@ impl Runner {
     /// Classifies the sender of `answer` by its MAC address: an agent whose messages arrive, or else a host that may be
     /// a node of the cluster. `None` for a host outside the cluster.
     fn responder(&self, config: &Config, answer: &Answer, now: Duration) -> Option<Responder> {
-        let directory = self.shared.directory();
+        let directory = self.shared.directory.lock();
         let agent = directory.agents.iter().find(|(_, agent)| agent.macs.contains(&answer.mac));
 
         match agent {

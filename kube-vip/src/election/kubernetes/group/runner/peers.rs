@@ -41,7 +41,7 @@ impl Runner {
     /// The election stops monitoring a node that has released its Leases. Such a node is still included if it has
     /// several links: a failed link may have caused the release, and the probes are about to show that.
     fn probed_addresses(&self, now: Duration) -> BTreeSet<IpAddr> {
-        let directory = self.shared.directory();
+        let directory = self.shared.directory.lock();
         let config = self.shared.config.borrow();
 
         let mut addresses = BTreeSet::new();
@@ -60,7 +60,7 @@ impl Runner {
 
     /// Passes the probe result for each agent's primary address to the group.
     pub(super) fn forward_probe_results(&self) {
-        let directory = self.shared.directory();
+        let directory = self.shared.directory.lock();
         let config = self.shared.config.borrow();
         let results = self.connections.liveness.borrow();
 
@@ -76,7 +76,7 @@ impl Runner {
     /// Counts a message from `node` as a sign of life, for the failure detector and for the search for dead links.
     /// `link` is the interface of its frame, or `None` if it came by UDP.
     pub(super) fn hear_peer(&mut self, node: &str, link: Option<u32>) {
-        let directory = self.shared.directory();
+        let directory = self.shared.directory.lock();
         let config = self.shared.config.borrow();
         let Some(agent) = directory.agents.get(node) else { return };
         let primary = primary_address(&agent.contact, &config);
@@ -134,7 +134,7 @@ impl Runner {
         // The link watch is moved out for a moment, because the closure below borrows `self`.
         let mut link_watch = std::mem::take(&mut self.link_watch);
         let links = self.shared.interfaces.borrow().clone();
-        let known_agents = self.shared.directory();
+        let known_agents = self.shared.directory.lock();
         let config = self.shared.config.borrow();
 
         let dead_links = link_watch.update_dead_links(now(), &links, |node| {

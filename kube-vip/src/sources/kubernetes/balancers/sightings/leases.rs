@@ -12,10 +12,6 @@ use kube_vip_kubernetes::survey::Lease;
 
 use super::super::balancer::{Balancer, KUBE_VIP_CLASS, NO_CLASS, State, class_of};
 use super::{GO_LEASE, SurveyAnalysis};
-use crate::sources::peer_annotation;
-
-/// The field manager of this program's first versions, which sent no User-Agent.
-const MANAGER_WITHOUT_USER_AGENT: &str = "unknown";
 
 /// An installation counts as new for this long, which covers the start of its first agents.
 const SETTLING_TIME: Duration = Duration::from_secs(120);
@@ -93,18 +89,7 @@ impl SurveyAnalysis<'_> {
 
     /// Whether this is a Lease for Services whose last writer was Go kube-vip, the older implementation.
     pub(super) fn is_written_by_go_kube_vip(&self, name: &LeaseName, lease: &Lease) -> bool {
-        let is_for_services = self.is_services_lease(name, lease);
-
-        // The legacy format points to Go kube-vip, but the first releases of this program wrote it too. Two signs
-        // identify those releases. Their Node annotation has no `claims` field. And they sent no User-Agent, from which
-        // the API server derives the Lease's field manager.
-        let holder = &lease.snapshot.record.holder;
-        let holder_runs_early_release =
-            self.cluster.nodes.get(holder).is_some_and(peer_annotation::sends_no_claims);
-        let is_from_early_release =
-            lease.manager == MANAGER_WITHOUT_USER_AGENT && holder_runs_early_release;
-
-        is_for_services && lease.snapshot.is_legacy && !is_from_early_release
+        self.is_services_lease(name, lease) && lease.snapshot.is_legacy
     }
 
     /// Whether some kube-vip uses this Lease to elect the node that announces Services. A Lease with a custom name can
@@ -232,9 +217,8 @@ impl SurveyAnalysis<'_> {
 /// Identifies the holder of the election Lease of kube-vip-cloud-provider, an address allocator. Returns that
 /// controller and the `loadBalancerClass` values that it serves, or `None` if a kube-vip agent has written the Lease.
 fn holder_of_cloud_provider_lease(lease: &Lease) -> Option<(Balancer, BTreeSet<String>)> {
-    // The field manager comes from the writer's User-Agent. The first releases of this program sent none.
-    let is_agent = lease.manager == "kube-vip" || lease.manager == MANAGER_WITHOUT_USER_AGENT;
-    if is_agent {
+    // The field manager comes from the writer's User-Agent.
+    if lease.manager == "kube-vip" {
         return None;
     }
     Some((Balancer::CloudProvider, BTreeSet::from([NO_CLASS.to_owned()])))

@@ -28,7 +28,7 @@ pub(super) struct AddressSources<'a> {
     pub(super) node_link_addresses: &'a LinkAddresses,
     /// This node's interfaces.
     pub(super) links: &'a Links,
-    pub(super) next_hops: &'a NextHops,
+    pub(super) next_hops: NextHops,
     /// Virtual IPs of this agent's control plane.
     pub(super) control_plane: &'a [IpAddr],
     /// Control-plane VIPs of other agents, with the Leases that record them.

@@ -52,7 +52,7 @@ fn refusal(namespace: &str, address: &str, allowed: Option<&[IpNet]>) -> String 
         nodes: &nodes,
         node_link_addresses: &published,
         links: &links,
-        next_hops: &NextHops {
+        next_hops: NextHops {
             gateways: [ip("10.0.0.1")].into(),
             all: ["10.0.0.1", "10.0.0.2", "10.0.0.88"].map(ip).into(),
         },

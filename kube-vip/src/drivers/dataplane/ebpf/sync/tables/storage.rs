@@ -1,7 +1,7 @@
 //! Stores a Maglev table in the pool or in a map of its own, and reads it back.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use kube_vip_common::history::Past;
 use kube_vip_common::pool::PooledTable;
@@ -84,7 +84,7 @@ impl MapSync {
 
         // The pool also gets the other frontends, as `None`, because their previous table may have been in it.
         let pooled: Vec<_> = built.iter().map(|table| (table.id, table.pooled())).collect();
-        let mut pool = self.pool.write().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.pool.write();
         pool.set(maps, &self.table_pins, &pooled)?;
         drop(pool);
 
@@ -154,9 +154,7 @@ impl MapSync {
             return Ok(None);
         }
 
-        if let Some(table) =
-            self.pool.read().unwrap_or_else(PoisonError::into_inner).get(maps, id)?
-        {
+        if let Some(table) = self.pool.read().get(maps, id)? {
             // A node index that is too large for a slot is stored separately.
             let node_of = |slot: Slot| self.far_nodes.node_of(slot);
             return Ok(Some(PreviousTable::from_pooled(&table, size.slots(), node_of)));
