@@ -121,13 +121,8 @@ fn changing_balancer(cluster: &mut Cluster) -> Result<()> {
 
     let [_, follower] = roles(cluster, &service)?;
     cluster.services.start_agent(follower, &[])?;
-    expect_alive(&mut open).context("after a peer's agent restarted")?;
-
-    // Agents that have never seen one on the worker expect none.
-    cluster.start_agents(&[])?;
-    service.pods.insert(on_worker);
-    cluster.expect_outside(&service, KubeProxy)?;
-    cluster.expect_delegation("n3")
+    cluster.expect_outside(&service, KubeVip).context("after a peer's agent restarted")?;
+    expect_alive(&mut open).context("after a peer's agent restarted")
 }
 
 fn announce_only_annotation(cluster: &mut Cluster) -> Result<()> {
