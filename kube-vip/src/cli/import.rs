@@ -23,8 +23,7 @@ pub(super) fn run(
     flags: &Overrides,
     prefers_kernel: bool,
 ) -> anyhow::Result<()> {
-    let mut options = Options::default();
-    options.prefers_kernel = prefers_kernel;
+    let options = Options { prefers_kernel };
 
     let conversion = convert_with(paths, flags, &ThisHost, options)?;
     output::print(conversion.yaml)?;

@@ -221,9 +221,7 @@ fn refusals_after(readings: &[(usize, u32)]) -> u64 {
     let mut totals = None;
     for &(host, refused) in readings {
         let backend = port().backend_address(address(host));
-        let mut reading = Handshakes::default();
-        reading.opened = refused;
-        reading.refused = refused;
+        let reading = Handshakes { opened: refused, refused, ..Handshakes::default() };
         counts.update(vec![(1, reading)], |_| Some(backend), false, Instant::now());
         totals = counts.totals(&backend);
     }

@@ -51,8 +51,8 @@ impl Trackers {
             Tracked::Interface(_) => return Some(Ok(())),
             Tracked::Server(backend, how) => Check { backend, how },
             Tracked::Command { command, period, fall, rise } => {
-                let mut options = CheckOptions::default();
-                options.test = Some(Test::Command(command));
+                let options =
+                    CheckOptions { test: Some(Test::Command(command)), ..CheckOptions::default() };
                 let options = Some(options.into());
                 let how = HealthCheck { period, fall, rise, options, ..HealthCheck::TCP };
                 // A command has no backend, so the address is a placeholder.
@@ -181,9 +181,11 @@ mod tests {
     #[tokio::test]
     async fn a_period_can_count_from_the_end_of_a_check() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut options = CheckOptions::default();
-        options.test = Some(Test::TlsHello);
-        options.is_period_from_end = true;
+        let options = CheckOptions {
+            test: Some(Test::TlsHello),
+            is_period_from_end: true,
+            ..CheckOptions::default()
+        };
 
         let period = Duration::from_millis(200);
         let options = Some(options.into());
@@ -201,9 +203,11 @@ mod tests {
     #[tokio::test]
     async fn a_server_that_is_down_has_its_own_period() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut options = CheckOptions::default();
-        options.test = Some(Test::TlsHello);
-        options.down_period = Some(Duration::from_millis(100));
+        let options = CheckOptions {
+            test: Some(Test::TlsHello),
+            down_period: Some(Duration::from_millis(100)),
+            ..CheckOptions::default()
+        };
 
         let options = Some(options.into());
         let how = HealthCheck { period: Duration::from_secs(3600), options, ..HealthCheck::TCP };

@@ -25,8 +25,7 @@ pub(super) fn add_table(firewall: &mut Firewall, table: &Table) {
     let depth = 0;
     for (name, chain) in &table.chains {
         if let Some(stage) = chain.stage {
-            let mut position = Position::default();
-            position.stage = stage;
+            let position = Position { stage, ..Position::default() };
             walk.visit_chain(name, position, depth);
         }
     }
@@ -94,13 +93,14 @@ impl<'a> Walk<'a> {
             return;
         }
 
-        let mut rule = Rule::default();
-        rule.chain = Arc::clone(full_name);
-        rule.handle = parsed.handle;
-        // The table or the rule may be limited to one IP version. `None` stands for both.
-        rule.is_ipv4 = self.table.is_ipv4.or(parsed.is_ipv4);
-        rule.position = position;
-        rule.selector = parsed.selector.clone();
+        let rule = Rule {
+            chain: Arc::clone(full_name),
+            handle: parsed.handle,
+            // The table or the rule may be limited to one IP version. `None` stands for both.
+            is_ipv4: self.table.is_ipv4.or(parsed.is_ipv4),
+            position,
+            selector: parsed.selector.clone(),
+        };
 
         self.firewall.drops_input |= drops_input(&rule);
 

@@ -93,8 +93,7 @@ async fn a_saved_verdict_outlasts_one_failed_probe() {
 #[tokio::test]
 async fn a_period_can_count_from_the_end_of_a_check_that_times_out() {
     let (listener, address) = listener().await;
-    let mut options = CheckOptions::default();
-    options.is_period_from_end = true;
+    let options = CheckOptions { is_period_from_end: true, ..CheckOptions::default() };
 
     let mut check = check(address, get());
     check.how.period = Duration::from_millis(200);
@@ -116,8 +115,7 @@ async fn with_haproxys_timing_a_backend_that_failed_its_first_check_needs_rise_s
     let (answer, answers) = watch::channel("HTTP/1.1 503 Unavailable\r\n\r\n");
     let _server = serve(listener, answers);
 
-    let mut options = CheckOptions::default();
-    options.is_period_from_end = true;
+    let options = CheckOptions { is_period_from_end: true, ..CheckOptions::default() };
     let mut check = check(address, get());
     check.how.period = Duration::from_hours(1);
     check.how.rise = 2;

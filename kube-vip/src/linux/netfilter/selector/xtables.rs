@@ -62,9 +62,11 @@ fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     let source_mask = fields.next()?;
     let destination_mask = fields.next()?;
 
-    let mut selector = Selector::default();
-    // A structure of only zeros matches every packet.
-    selector.is_conditional = has_nonzero_byte(ip);
+    let mut selector = Selector {
+        // A structure of only zeros matches every packet.
+        is_conditional: has_nonzero_byte(ip),
+        ..Selector::default()
+    };
     // The rule applies only to the sources that it lists, or, if inverted, only to all others. The summary keeps just
     // that distinction, and not the addresses.
     if has_nonzero_byte(source_mask) {
@@ -161,8 +163,7 @@ fn add_ports(selector: &mut Selector, name: &str, info: &[u8]) -> Option<()> {
 
     let mut regions = Vec::new();
     for range in ranges {
-        let mut region = Region::default();
-        region.ports = Some(range);
+        let region = Region { ports: Some(range), ..Region::default() };
         regions.push(region);
     }
     selector.destinations.push(regions.into());

@@ -180,8 +180,10 @@ fn describe(error: &hyper::Error) -> io::Error {
 #[cfg(feature = "testing")]
 pub(crate) fn status(response: &[u8]) -> Option<u16> {
     let probe = super::api_server::readyz();
-    let mut test = HttpTest::default();
-    test.body = Some(Pattern { regex: "ok".into(), is_forbidden: false });
+    let test = HttpTest {
+        body: Some(Pattern { regex: "ok".into(), is_forbidden: false }),
+        ..HttpTest::default()
+    };
 
     let address = SocketAddr::from(([192, 0, 2, 1], 80));
     let keep_alive = false;
