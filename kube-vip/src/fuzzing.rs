@@ -129,8 +129,7 @@ pub fn wireguard(bytes: &[u8]) {
     assert!(tunnels.len() + errors.len() > 0);
     // An error fits on one line, and never quotes a base64 key, which would end with `=`.
     assert!(!errors.concat().contains(['\n', '=']));
-    let _ = crate::features::wireguard::parse_stats(&String::from_utf8_lossy(bytes))
-        .map(|stats| stats.handshake_age());
+    let _ = crate::features::wireguard::parse_stats(&String::from_utf8_lossy(bytes));
 }
 
 /// Fuzzes the decoding of an event from the eBPF programs' ring buffer.

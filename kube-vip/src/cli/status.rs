@@ -54,7 +54,7 @@ enum Format {
     Yaml,
 }
 
-/// [`Status`] cannot gain fields, because released callers construct it.
+/// The JSON of `kube-vip status`.
 #[derive(serde::Serialize)]
 struct WithServers {
     #[serde(flatten)]

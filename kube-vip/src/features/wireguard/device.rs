@@ -1,7 +1,6 @@
 //! One interface to kernel and userspace devices.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use tokio::task::spawn_blocking;
@@ -19,17 +18,6 @@ pub(crate) struct PeerStats {
     pub received: u64,
     /// Bytes to the hub.
     pub sent: u64,
-}
-
-impl PeerStats {
-    /// The time since the last handshake, by the wall clock.
-    pub(crate) fn handshake_age(&self) -> Option<Duration> {
-        if self.handshake == 0 {
-            return None;
-        }
-        let now = UNIX_EPOCH.elapsed().ok()?;
-        Some(now.saturating_sub(Duration::from_secs(self.handshake)))
-    }
 }
 
 /// Replaces the private key, listen port and peer of a WireGuard device, in the kernel or in user space, with those of

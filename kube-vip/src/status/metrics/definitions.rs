@@ -144,7 +144,7 @@ metrics! {
     Started = Gauge "process_start_time_seconds" [],
 }
 
-/// The following metrics are not variants of [`Metric`], because released callers match on that exhaustively.
+/// The following metrics are not variants of [`Metric`].
 pub(super) const API_OUTAGE: Definition = Definition::new(
     Kind::Gauge,
     "kube_vip_api_outage_seconds",

@@ -431,7 +431,8 @@ impl Shared {
         self.requested.notify_one();
 
         let is_pending = |state: &mut State| state.last_attempted_change < change_number;
-        if self.done.wait_while_for(&mut state, is_pending, timeout).timed_out() {
+        self.done.wait_while_for(&mut state, is_pending, timeout);
+        if is_pending(&mut state) {
             let text = format!("nftables update timed out after {timeout:?}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
