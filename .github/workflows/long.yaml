@@ -26,6 +26,7 @@ jobs:
           - "kernels::ipvs -- --ignored"
           - "kernels::arm -- --ignored"
           - "kernels::platforms -- --ignored"
+          - "kernels::without_btf -- --ignored"
           - "--test install -- --ignored"
           - "cluster::install -- --ignored"
     container:
@@ -77,15 +78,6 @@ jobs:
   upgrade:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - release: last
-            tests: outage::mixed services::sessions coexistence::upgrade firewalls::real from_the_released_chart
-          # It predates the address registry, the TC hook and the table pool.
-          - release: f63a97b
-            tests: an_upgrade_may_change_the_mode host::hooks:: outage::limits
     container:
       image: rust:1.100.1-bookworm
       options: --privileged --init
@@ -98,18 +90,15 @@ jobs:
       - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
       - name: Build the release
         run: |
-          release=${{ matrix.release }}
-          if [ "$release" = last ]; then
-            # HEAD itself may have the tag of the release that is being tested.
-            release=$(git describe --tags --abbrev=0 --match 'v*' HEAD^ || echo bf82aa9e)
-          fi
+          # HEAD itself may have the tag of the release that is being tested.
+          release=$(git describe --tags --abbrev=0 --match 'v*' HEAD^ || echo 0bfffe0a)
           git worktree add ../released "$release"
           cd ../released
           cargo xtask build
           echo "KUBE_VIP_RELEASED=$PWD/target/debug/kube-vip" >>"$GITHUB_ENV"
           echo "KUBE_VIP_RELEASED_CHART=$PWD/manifests/helm/kube-vip" >>"$GITHUB_ENV"
       - run: |
-          for test in ${{ matrix.tests }}; do
+          for test in outage::mixed services::sessions coexistence::upgrade firewalls::real election::mixed from_the_released_chart; do
             cargo xtask test "$test" -- --ignored
           done
   mutants:

@@ -21,6 +21,7 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
       - run: cargo xtask test
+      - run: cargo xtask test --extended
       - if: always()
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:

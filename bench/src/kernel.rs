@@ -75,7 +75,7 @@ impl Kernel {
         }
         xdp(&mut object, Variant::Resized)?.load()?;
         let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
-        object.maps.uplinks.insert(IFINDEX, own, 0)?;
+        object.maps.uplinks.insert(&IFINDEX, &own, 0)?;
         let (mut mirror, desired) = (MapSync::new(&object.maps, limits)?, configuration());
         mirror.apply(&mut object.maps, &desired, 0)?;
         let fence = object.maps.fence()?;
@@ -91,7 +91,7 @@ impl Kernel {
     /// program strips.
     pub(crate) fn set(&mut self, frame: &[u8], flows: u32, missing: i32) -> Result<()> {
         ensure!(flows.is_power_of_two(), "{flows} flows are no power of two");
-        Ok(self.original.set(0, original(frame, flows, missing), 0)?)
+        Ok(self.original.set(0, &original(frame, flows, missing), 0)?)
     }
 
     /// Runs a program `repeat` times and returns how long one took, in nanoseconds.

@@ -202,10 +202,11 @@ impl Program {
         let (host, (_, interface)) = (lab.host(Device::Tc.host()), Device::Tc.ends());
         host.shell(&format!("ip link set {interface} address {HOST}"))?;
         host.in_net(|| {
-            let mut object = configured(if_nametoindex(interface)?)?;
+            let ifindex = if_nametoindex(interface)?;
+            let mut object = configured(ifindex)?;
             // Only kernels before 6.6 need the qdisc.
-            let _ = qdisc_add_clsact(interface);
-            object.tc()?.attach(interface, TcAttachType::Ingress)?;
+            let _ = qdisc_add_clsact(ifindex);
+            object.tc()?.attach(ifindex, TcAttachType::Ingress)?;
             Ok(Self(object))
         })
     }
@@ -226,7 +227,7 @@ pub(crate) fn attached(name: &str, ifindex: u32, mode: XdpMode) -> Result<Object
     if program.fd().is_err() {
         program.load()?;
     }
-    program.attach_to_if_index(ifindex, mode).with_context(|| format!("attaching {name}"))?;
+    program.attach(ifindex, mode).with_context(|| format!("attaching {name}"))?;
     Ok(object)
 }
 
@@ -234,7 +235,7 @@ fn configured(ifindex: u32) -> Result<Object> {
     let mut object =
         Object::load_from(&object_bytes()?, &LIMITS, None).context("loading bench.o")?;
     let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
-    object.maps.uplinks.insert(ifindex, own, 0)?;
+    object.maps.uplinks.insert(&ifindex, &own, 0)?;
     MapSync::new(&object.maps, &LIMITS)?.apply(&mut object.maps, &configuration_on(ifindex), 0)?;
     Ok(object)
 }
@@ -254,7 +255,7 @@ impl Generator {
         program.load()?;
         for interface in interfaces {
             let ifindex = if_nametoindex(*interface)?;
-            program.attach_to_if_index(ifindex, XdpMode::Driver).context("attaching the sink")?;
+            program.attach(ifindex, XdpMode::Driver).context("attaching the sink")?;
         }
         let program: &mut Xdp = programs.program_mut("generate_xdp").context("none")?.try_into()?;
         program.load()?;
@@ -265,7 +266,7 @@ impl Generator {
 
     /// Sets the frame template and the number of flows.
     pub(crate) fn set(&mut self, frame: &[u8], flows: u32) -> Result<()> {
-        Ok(self.original.set(0, original(frame, flows, 0), 0)?)
+        Ok(self.original.set(0, &original(frame, flows, 0), 0)?)
     }
 
     /// Sends `count` frames from an interface in the calling thread's network namespace.

@@ -81,7 +81,7 @@ fn programs(kernel: &str, all: &[lab::verifier::Figures]) -> Vec<Row> {
 fn figures() -> Result<Vec<Figures>> {
     let bytes = object_bytes()?;
     let mut loader = EbpfLoader::new();
-    let mut programs = loader.btf(None).verifier_log_level(VerifierLogLevel::STATS).load(&bytes)?;
+    let mut programs = loader.verifier_log_level(VerifierLogLevel::STATS).load(&bytes)?;
     let mut functions: Vec<String> = programs
         .programs()
         .map(|(name, _)| name.to_owned())

@@ -1,6 +1,6 @@
 //! The few times from which the failure detector and the succession rule derive the others.
 //!
-//! Released agents expect a message every [`ROUND`], and give up after [`LAPSE`].
+//! Peers expect a message every [`ROUND`], and give up after [`LAPSE`].
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};

@@ -55,13 +55,14 @@ rules:
 ";
 
 /// The API groups enabled in a brief run. Each group slows down startup.
-const GROUPS: [&str; 12] = [
+const GROUPS: [&str; 13] = [
     "admissionregistration.k8s.io",
     "apiextensions.k8s.io",
     "apiregistration.k8s.io",
     "apps",
     "authentication.k8s.io",
     "authorization.k8s.io",
+    "batch",
     "coordination.k8s.io",
     "discovery.k8s.io",
     "events.k8s.io",

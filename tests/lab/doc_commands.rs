@@ -52,6 +52,13 @@ impl Reader {
         Ok(reader)
     }
 
+    /// Makes `helm` the last release of version 3.
+    pub fn use_helm_3(&self) -> Result<()> {
+        let link = self.host.directory().join("programs/helm");
+        fs::remove_file(&link)?;
+        Ok(symlink(kubernetes_program("helm3")?, link)?)
+    }
+
     /// Runs the commands and returns their output.
     pub fn types(&self, commands: &str) -> Result<String> {
         self.host.shell(&format!("{}{commands}", self.setup))

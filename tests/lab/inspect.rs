@@ -1,6 +1,7 @@
 //! Host inspection: link counters, neighbour entries, and snapshots of the state that an agent must restore.
 
 use std::collections::BTreeMap;
+use std::ffi::CString;
 use std::fmt::Write as _;
 use std::fs;
 use std::net::IpAddr;
@@ -89,9 +90,10 @@ impl Host {
     /// The IDs of the programs at an interface's XDP and TCX hooks.
     pub fn programs(&self, interface: &str) -> Result<Vec<u64>> {
         let mut ids = Vec::from_iter(self.xdp_program(interface)?);
+        let name = CString::new(interface)?;
         for hook in [TcAttachType::Ingress, TcAttachType::Egress] {
-            let (_, programs) = self
-                .in_net(|| Ok(SchedClassifier::query_tcx(interface, hook).unwrap_or_default()))?;
+            let (_, programs) =
+                self.in_net(|| Ok(SchedClassifier::query_tcx(&name, hook).unwrap_or_default()))?;
             ids.extend(programs.iter().map(|program| u64::from(program.id())));
         }
         Ok(ids)
@@ -100,7 +102,9 @@ impl Host {
     /// Whether a balancer is attached to an interface, at any hook.
     pub fn has_balancer(&self, interface: &str) -> Result<bool> {
         let at_tcx = self.in_net(|| {
-            Ok(SchedClassifier::query_tcx(interface, TcAttachType::Ingress).unwrap_or_default().1)
+            Ok(SchedClassifier::query_tcx(&CString::new(interface)?, TcAttachType::Ingress)
+                .unwrap_or_default()
+                .1)
         })?;
         Ok(at_tcx.iter().any(|it| it.name() == b"kube_vip_tc")
             || self.xdp_program(interface)?.is_some()

@@ -182,7 +182,7 @@ fn vacate(kernel: &mut Kernel) {
     let map = &mut kernel.object.maps.settings;
     let mut settings = map.get(&0, 0).unwrap();
     settings.flags |= VACATED;
-    map.set(0, settings, 0).unwrap();
+    map.set(0, &settings, 0).unwrap();
 }
 
 #[test]

@@ -19,7 +19,7 @@ pub(crate) fn change<V: aya::Pod>(
     let mut map: Array<_, V> =
         kernel.object.programs.map_mut(name).expect(name).try_into().expect("an array");
     let old = map.get(&(group as u32), 0).expect(name);
-    map.set(group as u32, new(old), 0).expect(name);
+    map.set(group as u32, &new(old), 0).expect(name);
     old
 }
 

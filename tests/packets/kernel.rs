@@ -151,7 +151,7 @@ impl Kernel {
     fn load(desired: &DataPlane, mut object: Programs, limits: &Limits) -> Self {
         let mirror = MapSync::new(&object.maps, limits).expect("maps are there");
         let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
-        object.maps.uplinks.insert(IFINDEX, own, 0).expect("uplink");
+        object.maps.uplinks.insert(&IFINDEX, &own, 0).expect("uplink");
         let fence = object.maps.fence().expect("fence");
         let mut kernel = Self { object, changes: None, mirror, fence };
         kernel.apply(desired);
@@ -202,7 +202,7 @@ impl Kernel {
         let settings = &mut self.object.maps.settings;
         let now = settings.get(&0, 0).expect("SETTINGS");
         let flags = now.flags & !LIMITS_ERRORS;
-        settings.set(0, Settings { flags, ..now }, 0).expect("SETTINGS is written");
+        settings.set(0, &Settings { flags, ..now }, 0).expect("SETTINGS is written");
     }
 
     /// Records client-to-backend affinity sessions.
@@ -243,7 +243,7 @@ impl Kernel {
     /// Gives the uplink another address.
     pub(crate) fn set_uplink(&mut self, mac: Mac) {
         let own = Uplink { mac: MacAddress::new(mac.0), pad: [0; 2] };
-        self.object.maps.uplinks.insert(IFINDEX, own, 0).expect("uplink");
+        self.object.maps.uplinks.insert(&IFINDEX, &own, 0).expect("uplink");
     }
 
     /// Moves the clock, as an agent does.
@@ -253,7 +253,7 @@ impl Kernel {
 
     pub(crate) fn set_clock(&mut self, seconds: u32) {
         let clock = self.object.maps.clock.as_mut().expect("nobody has taken the clock");
-        clock.set(0, Clock { seconds }, 0).expect("CLOCK is written");
+        clock.set(0, &Clock { seconds }, 0).expect("CLOCK is written");
     }
 
     /// Forgets that an interface is an uplink.

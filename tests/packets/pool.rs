@@ -100,7 +100,7 @@ fn empty(id: u32) {
         MapType::Array if name.contains(".rodata") => {}
         MapType::Array | MapType::PerCpuArray => {
             let processors = aya::util::nr_cpus().expect("a number");
-            let size = (info.value_size() as usize).next_multiple_of(8) * processors;
+            let size = (info.value_size() as usize).next_multiple_of(8) * processors.get() as usize;
             let (keys, zeros) = (Vec::from_iter(0..count), vec![0_u8; size * count as usize]);
             let [keys, zeros] = [keys.as_ptr() as u64, zeros.as_ptr() as u64];
             bpf(UPDATE_BATCH, [0, 0, keys, zeros, fd << 32 | u64::from(count)]).expect(name);

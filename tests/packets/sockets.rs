@@ -14,7 +14,7 @@ fn translated(name: &str, has_set_retval: u8) -> String {
     let object =
         std::fs::read(directory.join("kube-vip-ebpf.o")).expect("the eBPF programs are built");
     let mut loader = EbpfLoader::new();
-    loader.btf(None).override_global("HAS_SET_RETVAL", &has_set_retval, true);
+    loader.override_global("HAS_SET_RETVAL", &has_set_retval, true);
     let mut programs = loader.load(&object).expect("maps are made");
     let program: &mut CgroupSockAddr =
         programs.program_mut(name).expect("a program").try_into().expect("for sockets");

@@ -68,7 +68,7 @@ impl Tap {
         let ifindex = host.in_net(|| Ok(if_nametoindex("tap0")?)).expect("an index");
         let mut kernel = Kernel::owning(&desired(ifindex));
         let program = kernel.object.tc().expect("the program");
-        host.in_net(|| Ok(program.attach("tap0", TcAttachType::Ingress)?)).expect("attached");
+        host.in_net(|| Ok(program.attach(c"tap0", TcAttachType::Ingress)?)).expect("attached");
         Self { kernel, file, ifindex, lab }
     }
 
@@ -133,7 +133,7 @@ fn a_vlan_tag_stays_with_the_frame_unless_an_upper_uplink_takes_it() {
     assert_eq!(tap.exchange([0; 5], &frame), [tap.kernel.xdp(&frame).frame]);
 
     let devices = &mut tap.kernel.object.maps.devices;
-    devices.insert(tap.ifindex, Device { bond: 0, flags: HAS_UPPER_UPLINK }, 0).expect("DEVICES");
+    devices.insert(&tap.ifindex, &Device { bond: 0, flags: HAS_UPPER_UPLINK }, 0).expect("DEVICES");
     assert!(tap.exchange([0; 5], &frame).is_empty());
     frame.drain(12..16);
     assert_eq!(tap.exchange([0; 5], &frame).len(), 1);
@@ -164,7 +164,7 @@ fn partial_and_complete_checksums_follow_delivery_and_replies() {
     let backend = At::Pod(1);
     let mut tap = Tap::new(|_| held(everywhere(&[backend])));
     let (host, egress) = (tap.lab.host("n1"), tap.kernel.object.egress().expect("the program"));
-    host.in_net(|| Ok(egress.attach("tap0", TcAttachType::Egress)?)).expect("attached");
+    host.in_net(|| Ok(egress.attach(c"tap0", TcAttachType::Egress)?)).expect("attached");
     let unfiltered =
         ["all", "tap0"].map(|link| format!("net.ipv4.conf.{link}.rp_filter=0")).join(" ");
     let silent =

@@ -26,6 +26,7 @@ mod outage;
 mod pools;
 mod routing_table;
 mod services;
+mod snapshots;
 mod upnp;
 mod vrrp;
 mod wireguard;

@@ -11,7 +11,7 @@ use crate::{child, kubernetes, paths};
 /// Name prefix of the cluster tests.
 pub(crate) const TESTS: &str = "cluster::";
 
-/// The only cluster test in a default run.
+/// The only cluster test in an extended run.
 pub(crate) const ALWAYS: &str = "cluster::making::the_readme_creates_the_first_node";
 
 const PROGRAMS: [Program; 3] = [
@@ -46,7 +46,7 @@ pub(crate) fn ensure(arguments: &[String], programs: &kubernetes::Programs) -> R
             disable_containerd_service();
         }
     }
-    programs.add_kubeadm()
+    Ok(())
 }
 
 /// Disables the containerd service that the package enables. Only the test nodes need one.

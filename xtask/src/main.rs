@@ -22,7 +22,7 @@ mod linker;
 mod links;
 mod lint;
 mod lint_tables;
-mod long;
+mod lists;
 mod lookups;
 mod mutants;
 mod mutation;

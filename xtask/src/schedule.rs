@@ -9,7 +9,7 @@ use crate::background::{Background, LOWEST};
 use crate::programs::Program;
 use crate::progress::{Step, note};
 use crate::relay::{Shown, Summary, run_relayed};
-use crate::{clusters, long, retry, runner};
+use crate::{clusters, lists, retry, runner};
 
 /// The binary with the lab tests.
 pub(crate) const LAB: &str = "suites";
@@ -38,7 +38,7 @@ const CONCURRENCY_LIMITS: [(&str, usize); 8] = [
 /// Timeout of each lab test.
 const TEST_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// The same in a run that may include [long] tests, some of which wait for minutes.
+/// The same in a run that may include long tests, some of which wait for minutes.
 const LONG_TEST_TIMEOUT: Duration = Duration::from_mins(20);
 
 /// Binaries that run in the background, with their nice values. Those without timing requirements get the lowest
@@ -56,6 +56,22 @@ const BACKGROUND: [(&str, i8); 7] = [
 /// CPU-bound VM tests, with a nice value between the lab's and the lowest.
 const VERIFIERS: (&str, i8) = ("kernels::verifier::", 10);
 
+/// The binaries that the default run leaves to the extended one: comparisons, simulations and whole machines.
+const EXTENDED: [&str; 6] =
+    ["compare", "differential", "simulation", "ownership", KERNELS, CLUSTER];
+
+/// Which tests a run has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Those that the user's arguments choose.
+    Chosen,
+    /// Unit and packet tests, and the lab's tests of each feature.
+    Default,
+    /// The rest, apart from the long ones.
+    Extended,
+    All,
+}
+
 /// The test binaries of a run, by phase.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
@@ -68,17 +84,18 @@ pub(crate) struct Schedule {
     /// Run in the background during the lab tests.
     beside_lab: Vec<(Program, i8)>,
     last: Vec<Program>,
-    /// Whether any cluster tests are skipped.
-    leaves_clusters: bool,
-    /// Number of skipped long tests.
-    left_out: usize,
+    timeout: Duration,
 }
 
 impl Schedule {
-    /// Assigns binaries to phases. Only an unfiltered run uses the background.
-    pub(crate) fn of(programs: Vec<Program>, is_everything: bool, all_clusters: bool) -> Self {
-        let mut schedule = Self::default();
-        for program in programs {
+    /// Assigns the binaries in `scope` to phases. Chosen tests never run in the background.
+    pub(crate) fn of(programs: Vec<Program>, scope: Scope, all_clusters: bool) -> Self {
+        let has_long_tests = matches!(scope, Scope::Chosen | Scope::All);
+        let timeout = if has_long_tests { LONG_TEST_TIMEOUT } else { TEST_TIMEOUT };
+        let mut schedule = Self { timeout, ..Self::default() };
+
+        let is_everything = scope != Scope::Chosen;
+        for program in programs.into_iter().filter_map(|program| scope.narrow(program)) {
             let name = program.name();
             let beside = BACKGROUND.iter().find(|(known, _)| is_everything && name == *known);
             if let Some(&(_, nice)) = beside {
@@ -86,7 +103,6 @@ impl Schedule {
             } else if name == CLUSTER && all_clusters {
                 schedule.last.push(program);
             } else if name == CLUSTER {
-                schedule.leaves_clusters = true;
                 let one = is_everything.then(|| program.with(&["--exact", clusters::ALWAYS]));
                 schedule.lab.extend(one);
             } else if name == KERNELS && is_everything {
@@ -102,14 +118,6 @@ impl Schedule {
         schedule
     }
 
-    /// Leaves out the [long] tests.
-    pub(crate) fn shorten(&mut self) {
-        let skips: Vec<_> = long::tests().flat_map(|test| ["--skip", test]).collect();
-        let beside = self.beside_lab.iter_mut().map(|(program, _)| program);
-        self.lab.iter_mut().chain(beside).for_each(|program| *program = program.with(&skips));
-        self.left_out = long::tests().count();
-    }
-
     /// Runs all phases. `soak` extends the timeout of lab tests.
     pub(crate) fn run(&self, soak: Duration, summary: &mut Summary) -> Result<()> {
         let mut beside = start(&self.beside)?;
@@ -118,24 +126,49 @@ impl Schedule {
         if !self.lab.is_empty() {
             let step =
                 Step::start("testing the lab", "several at once; output in target/xtask/tests");
-            let timeout = if self.left_out > 0 { TEST_TIMEOUT } else { LONG_TEST_TIMEOUT };
-            run_with_retries(&self.lab.iter().collect::<Vec<_>>(), timeout + soak, summary)?;
+            run_with_retries(&self.lab.iter().collect::<Vec<_>>(), self.timeout + soak, summary)?;
             step.done("tested");
         }
         self.last.iter().try_for_each(|program| run_program(program, summary))?;
         beside.into_iter().try_for_each(|(program, run)| finish_program(program, run, summary))
     }
+}
 
-    /// Reports the skipped tests.
-    pub(crate) fn report_skipped(&self) {
-        if self.left_out > 0 {
-            let (count, list) = (self.left_out, long::LIST);
-            note(&format!(
-                "skipped the {count} tests in {list}; run them with cargo xtask test --long"
-            ));
+impl Scope {
+    /// The binary with the arguments that select its tests in this scope; `None` if it has none.
+    fn narrow(self, program: Program) -> Option<Program> {
+        let name = program.name();
+        let is_extended = EXTENDED.contains(&name.as_str());
+        let skip = |test| ["--skip", test];
+        match self {
+            Self::Chosen | Self::All => Some(program),
+            Self::Default if name == LAB => {
+                Some(program.with(&["--exact"]).with(&Vec::from_iter(lists::features())))
+            }
+            Self::Default => (!is_extended).then_some(program),
+            Self::Extended if name == LAB => {
+                let skips = lists::long().chain(lists::features()).flat_map(skip);
+                Some(program.with(&["--exact"]).with(&Vec::from_iter(skips)))
+            }
+            Self::Extended => {
+                is_extended.then(|| program.with(&Vec::from_iter(lists::long().flat_map(skip))))
+            }
         }
-        if self.leaves_clusters {
-            note("more tests with real clusters run on request: cargo xtask test cluster::");
+    }
+
+    /// Says how to run what this scope leaves out.
+    pub(crate) fn report_skipped(self) {
+        match self {
+            Self::Chosen => {}
+            Self::Default => {
+                note("cargo xtask test --extended runs further tests, and the linters")
+            }
+            Self::Extended => {
+                note(&format!("cargo xtask test --long adds those in {}", lists::LONG))
+            }
+            Self::All => {
+                note("more tests with real clusters run on request: cargo xtask test cluster::")
+            }
         }
     }
 }
@@ -203,13 +236,13 @@ fn run_with_retries(programs: &[&Program], timeout: Duration, summary: &mut Summ
 
 #[cfg(test)]
 mod tests {
-    use super::Schedule;
+    use super::{Schedule, Scope};
     use crate::clusters::ALWAYS;
     use crate::programs::Program;
 
-    fn schedule(is_everything: bool, all_clusters: bool) -> Schedule {
+    fn schedule(scope: Scope, all_clusters: bool) -> Schedule {
         let names = ["docs", "differential", "suites", "kernels", "cluster"];
-        Schedule::of(names.map(Program::named).into(), is_everything, all_clusters)
+        Schedule::of(names.map(Program::named).into(), scope, all_clusters)
     }
 
     fn lines<'a>(programs: impl IntoIterator<Item = &'a Program>) -> Vec<String> {
@@ -222,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_full_run_has_each_kernel_test_once_and_one_cluster_test() {
-        let all = schedule(true, false);
+        let all = schedule(Scope::All, false);
         let cluster = format!("cluster --exact {ALWAYS}");
         assert_eq!(lines(&all.lab), ["suites", "kernels --skip kernels::verifier::", &cluster]);
         assert_eq!(
@@ -230,15 +263,31 @@ mod tests {
             ["differential", "kernels kernels::verifier:: --test-threads=1"]
         );
         assert_eq!(lines(&all.first), ["docs"]);
-        assert!(all.last.is_empty() && all.leaves_clusters);
+        assert!(all.last.is_empty());
+    }
+
+    #[test]
+    fn the_default_and_the_extended_run_divide_the_tests() {
+        let names = |run: &Schedule| {
+            let beside = run.beside.iter().map(|(program, _)| program);
+            Vec::from_iter(run.first.iter().chain(beside).chain(&run.lab).map(Program::name))
+        };
+        let (default, extended) =
+            (schedule(Scope::Default, false), schedule(Scope::Extended, false));
+        assert_eq!(names(&default), ["docs", "suites"]);
+        assert_eq!(names(&extended), ["differential", "suites", "kernels", "cluster"]);
+
+        let test = crate::lists::features().next().unwrap();
+        assert!(lines(&default.lab)[0].starts_with(&format!("suites --exact {test} ")));
+        assert!(lines(&extended.lab)[0].contains(&format!(" --skip {test} ")));
     }
 
     #[test]
     fn chosen_tests_run_in_the_foreground_and_clusters_on_request() {
-        let some = schedule(false, false);
+        let some = schedule(Scope::Chosen, false);
         assert_eq!(lines(&some.first), ["docs", "differential"]);
         assert_eq!(lines(&some.lab), ["suites", "kernels"]);
         assert!(some.beside.is_empty() && some.beside_lab.is_empty() && some.last.is_empty());
-        assert_eq!(lines(&schedule(false, true).last), ["cluster"]);
+        assert_eq!(lines(&schedule(Scope::Chosen, true).last), ["cluster"]);
     }
 }

@@ -97,8 +97,8 @@ const BUILD_PROGRAMS: &[Program] = &[
 ///
 /// Looks for a compiler with core for the BPF target, bpf-linker, the lab's network tools, QEMU, Go, Chromium,
 /// Prometheus and eslint. Installs missing packages with apt-get, which needs root, and bpf-linker with
-/// `cargo install`. Then fetches the Kubernetes binaries with micromamba or builds them with Go, unless they are in
-/// `KUBEBUILDER_ASSETS` or PATH. The other commands install their own prerequisites, so running this is optional.
+/// `cargo install`. Then fetches the Kubernetes binaries with micromamba or builds them with Go.
+/// The other commands install their own prerequisites, so running this is optional.
 ///
 /// Compilers are tried in this order: --toolchain; a rustc with core for bpfel-unknown-none (/usr/bin/rustc or
 /// `KUBE_VIP_BPF_RUSTC`); a nightly with rust-src; installing Debian's packages. bpf-linker is taken from

@@ -13,7 +13,7 @@ use crate::kubernetes::{self, Release};
 use crate::programs::{Notes, Program};
 use crate::progress::Step;
 use crate::relay::{Shown, Summary, run_relayed};
-use crate::schedule::{LAB, Schedule};
+use crate::schedule::{LAB, Schedule, Scope};
 use crate::setup::{self, Need, Tools};
 use crate::toolchain::ToolchainArgs;
 use crate::{
@@ -35,14 +35,15 @@ const UPGRADES: &str =
 ///
 /// Installs prerequisites, builds the eBPF programs and the agent, then runs the workspace's tests. Packet tests run
 /// the eBPF programs in the kernel; lab tests run agents in network namespaces. Both need root; `--unit` runs the
-/// rest without it. An unfiltered run includes `cargo xtask lint` as one more test.
+/// rest without it. By default, the lab runs the tests in tests/features.txt.
 ///
 /// The last line of output is `N passed, M failed`, and the exit code is 0 only if all passed. Up to three tests
 /// whose lab did not come up are retried once, and listed as flaky above that line. No other failure is retried.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  cargo xtask test                           everything but the long tests (root)
-  cargo xtask test --long                    include the long tests (root)
+  cargo xtask test                           unit and packet tests, and each feature end to end (root)
+  cargo xtask test --extended                the rest, apart from the long tests (root)
+  cargo xtask test --long                    both, and the long tests (root)
   cargo xtask test --full                    as --long, with all repetitions (root)
   cargo xtask test arp                       tests with `arp` in their name (root)
   cargo xtask test services::                one suite of the lab (root)
@@ -69,7 +70,11 @@ pub(crate) struct Args {
     /// Run randomised tests (properties, simulations, faults) with a new or the given seed, which is printed
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true)]
     random: Option<Option<u32>>,
-    /// Include the tests in tests/long.txt
+    /// Run what the default run leaves out, apart from the long tests: the lab's other tests, comparisons,
+    /// simulations, kubeadm, virtual machines and `cargo xtask lint`
+    #[arg(long, conflicts_with_all = ["unit", "long", "full", "soak", "arguments"])]
+    extended: bool,
+    /// Run the default and the extended tests, and those in tests/long.txt
     #[arg(long)]
     long: bool,
     /// As --long, with all repetitions, default table sizes and complete API servers of the newest
@@ -111,12 +116,20 @@ impl Args {
         !self.full && self.soak.is_none()
     }
 
-    fn is_everything(&self) -> bool {
-        !self.unit && self.arguments.is_empty()
+    fn scope(&self) -> Scope {
+        if self.unit || !self.arguments.is_empty() {
+            Scope::Chosen
+        } else if self.long || !self.is_brief() {
+            Scope::All
+        } else if self.extended {
+            Scope::Extended
+        } else {
+            Scope::Default
+        }
     }
 
-    fn skips_long_tests(&self) -> bool {
-        self.is_everything() && self.is_brief() && !self.long
+    fn lints(&self) -> bool {
+        matches!(self.scope(), Scope::Extended | Scope::All)
     }
 }
 
@@ -156,12 +169,8 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     if privilege::require_lab("testing", "").is_ok() {
         programs.iter_mut().for_each(include_root_tests);
     }
-    let linter = args.is_everything().then(|| lint::start(args.toolchain)).transpose()?;
-    let mut schedule =
-        Schedule::of(programs, args.is_everything(), clusters::are_requested(&args.arguments));
-    if args.skips_long_tests() {
-        schedule.shorten();
-    }
+    let linter = args.lints().then(|| lint::start(args.toolchain)).transpose()?;
+    let schedule = Schedule::of(programs, args.scope(), clusters::are_requested(&args.arguments));
     schedule.run(Duration::from_mins(args.soak.unwrap_or(0).into()), &mut summary)?;
     match linter.map(lint::finish).transpose()? {
         Some(true) => summary.passed += 1,
@@ -171,7 +180,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     if summary.passed + summary.failed + summary.skipped == 0 {
         bail!("no test matches `{}`", args.arguments.join(" "));
     }
-    schedule.report_skipped();
+    args.scope().report_skipped();
     if let Some(seed) = seed {
         println!("random seed {seed}; reproduce with --random={seed}");
     }
@@ -220,7 +229,7 @@ fn check_prerequisites(args: &Args) -> Result<()> {
 /// Installs the tools and peers of the lab, and compiles the eBPF programs.
 fn install(args: &Args) -> Result<(Tools, Variables)> {
     let mut needs = vec![Need::Toolchain, Need::Linker, Need::Lab, Need::Go, Need::Observers];
-    if args.is_everything() {
+    if args.lints() {
         needs.extend(lint::NEEDS);
         checkers::DENY.ensure()?;
     }
@@ -237,14 +246,17 @@ fn peers(args: &Args) -> Result<Variables> {
     let release = if is_thorough { Release::Newest } else { Release::Quickest };
     let kubernetes = kubernetes::Programs::ensure(release)?;
     kubernetes.add_helm()?;
-    kubernetes.add_earlier_api_server()?;
-    clusters::ensure(&args.arguments, &kubernetes)?;
+    kubernetes.add_kubeadm()?;
     let mut variables = vec![("KUBE_VIP_KUBERNETES", kubernetes.directory().into())];
-    let kernels = kernels::ensure_for(&args.arguments, args.toolchain)?;
-    variables.extend(kernels.map(|kernels| (kernels::VARIABLE, kernels.into())));
-    for tools in [kernels::gateways, kernels::servers, kernels::wireguard] {
-        variables.extend(tools(&args.arguments)?.map(|(name, directory)| (name, directory.into())));
+    let mut tools = vec![kernels::gateways(&args.arguments)?, kernels::wireguard(&args.arguments)?];
+    if args.scope() != Scope::Default {
+        kubernetes.add_earlier_api_server()?;
+        clusters::ensure(&args.arguments, &kubernetes)?;
+        let kernels = kernels::ensure_for(&args.arguments, args.toolchain)?;
+        tools.push(kernels.map(|directory| (kernels::VARIABLE, directory)));
+        tools.push(kernels::servers(&args.arguments)?);
     }
+    variables.extend(tools.into_iter().flatten().map(|(name, directory)| (name, directory.into())));
     if kernels::need_firewalls(&args.arguments) {
         let (name, directory) = kernels::firewalls()?;
         variables.push((name, directory.into()));
@@ -259,7 +271,7 @@ fn peers(args: &Args) -> Result<Variables> {
 /// Builds the agents that the lab runs.
 fn agents(args: &Args, tools: &Tools) -> Result<Variables> {
     let mut variables = Variables::new();
-    if !args.skips_long_tests() && needs_other_layout(&args.arguments) {
+    if matches!(args.scope(), Scope::Chosen | Scope::All) && needs_other_layout(&args.arguments) {
         let step = Step::start("building an agent with another map layout", OTHER_LAYOUT);
         let other = mutation::build_variant(tools, OTHER_LAYOUT)?;
         variables.push(("KUBE_VIP_OTHER_BIN", other.into()));
@@ -298,7 +310,11 @@ fn compile(args: &Args, variables: Variables, summary: &mut Summary) -> Result<V
     let mut cargo = build::cargo("test");
     let notes = Notes::ask(&mut cargo)?;
     let excluded: &[&str] = if args.unit { &ROOT_PACKAGES } else { &[] };
-    let targets = test_targets::select(&args.arguments, excluded)?;
+    let targets = match args.scope() {
+        // The default run has the doctests.
+        Scope::Extended => vec!["--tests".to_owned()],
+        _ => test_targets::select(&args.arguments, excluded)?,
+    };
     cargo.arg("--no-fail-fast").args(selection(args)).args(&targets);
     cargo.envs(variables).args(&args.arguments);
 
@@ -359,7 +375,7 @@ mod tests {
 
     #[test]
     fn the_second_layout_is_built_only_for_the_upgrade_test() {
-        assert!(crate::long::tests().any(|test| test == super::UPGRADES));
+        assert!(crate::lists::long().any(|test| test == super::UPGRADES));
         let needs = |words: &str| {
             let words: Vec<_> = words.split_whitespace().map(str::to_owned).collect();
             needs_other_layout(&words)
@@ -388,6 +404,7 @@ mod tests {
             toolchain: ToolchainArgs::default(),
             unit,
             random: None,
+            extended: false,
             long: false,
             full: false,
             soak: None,

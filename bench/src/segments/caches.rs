@@ -118,11 +118,11 @@ impl Switches {
             Cache::Frontends => {
                 let mut ids: Array<_, u32> = map(maps, "FRONTEND_IDS")?;
                 for &(bucket, id) in &self.frontends {
-                    ids.set(bucket, if is_on { id } else { 0 }, 0)?;
+                    ids.set(bucket, if is_on { &id } else { &0 }, 0)?;
                 }
             }
         }
-        Ok(map::<Array<_, Seeds>>(maps, "CACHE_SEEDS")?.set(0, seeds, 0)?)
+        Ok(map::<Array<_, Seeds>>(maps, "CACHE_SEEDS")?.set(0, &seeds, 0)?)
     }
 }
 

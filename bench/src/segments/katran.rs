@@ -83,7 +83,7 @@ pub(super) fn reset_flood_guard(katran: &mut Ebpf) -> Result<()> {
     let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
     let mut stats: PerCpuArray<_, [u64; 2]> = map(katran, "stats")?;
     for index in 0..stats.len() {
-        stats.set(index, PerCpuValues::try_from(vec![[0; 2]; cpus])?, 0)?;
+        stats.set(index, PerCpuValues::try_from(vec![[0; 2]; cpus.get() as usize])?, 0)?;
     }
     Ok(())
 }
@@ -110,15 +110,15 @@ fn load(object: &Path, cpu: u32) -> Result<Ebpf> {
     for (number, port) in (0..).zip(ports) {
         let (mut key, [high, low]) = (padded(vip(false)), port.to_be_bytes());
         key[16..19].copy_from_slice(&[high, low, 6]);
-        vips.insert(key, [0, number], 0)?;
+        vips.insert(&key, &[0, number], 0)?;
     }
     let mut backends: Array<_, [u8; 20]> = map(&mut katran, "reals")?;
     for number in 1..=BACKENDS {
-        backends.set(number.into(), padded(backend(false, number).ip()), 0)?;
+        backends.set(number.into(), &padded(backend(false, number).ip()), 0)?;
     }
     let mut rings: Array<_, u32> = map(&mut katran, "ch_rings")?;
     for slot in 0..rings.len() {
-        rings.set(slot, 1 + slot % u32::from(BACKENDS), 0)?;
+        rings.set(slot, &(1 + slot % u32::from(BACKENDS)), 0)?;
     }
     let flows = katran.take_map("fallback_cache").context("no map fallback_cache")?;
     let flows: HashMap<MapData, [u8; 40], [u64; 2]> = flows.try_into()?;

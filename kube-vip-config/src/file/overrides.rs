@@ -2,6 +2,8 @@
 //!
 //! Each override gets a synthetic line number, which maps its errors back to the flag or variable.
 
+use std::num::NonZeroU16;
+
 use crate::config::Problem;
 use crate::text::hosts::{PeerSpec, address_and_port, peer_list_error};
 use crate::text::yaml::{Entry, Node, Value};
@@ -259,6 +261,13 @@ fn remove_vips(top: &mut Vec<Entry>) {
 
 /// Sets `key` in a YAML map, replacing any existing entry.
 fn set(map: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
+    // `sample config` prints the tree, and would quote a port that is text.
+    let value = match &value {
+        Value::Text(text) if key == "port" => {
+            text.parse().map_or(value, |port: NonZeroU16| Value::Int(port.get().into()))
+        }
+        _ => value,
+    };
     let entry = Entry { key: key.to_owned(), line, value: Node { line, value } };
     match map.iter_mut().find(|entry| entry.is(key)) {
         Some(old) => *old = entry,

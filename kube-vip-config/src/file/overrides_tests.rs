@@ -165,6 +165,6 @@ fn a_rendered_file_matches_its_flags() {
     assert_eq!(quorum.secret, SecretSource::File("/etc/kube-vip/secret".into()));
     quorum.secret = SecretSource::Environment;
     assert_eq!(Ok(config), parse("", &set), "{text}");
-    assert!(text.contains("- id: b\n  address: 10.0.0.2\n"), "{text}");
+    assert!(text.contains("- id: b\n  address: \"10.0.0.2\"\n"), "{text}");
     assert!(variables(&[("vip_address", "x")]).render().is_err());
 }

@@ -27,7 +27,7 @@ pub trait Api {
 
 type Leases = BTreeMap<LeaseName, Option<Snapshot>>;
 
-/// Finds agents that record no claims: Go kube-vip and earlier releases.
+/// Finds agents that record no claims: those of Go kube-vip.
 pub trait Legacy {
     /// The Leases under which an agent in another election mode would answer for these addresses.
     fn leases(&self, addresses: &BTreeSet<IpAddr>) -> Vec<(IpAddr, LeaseName)>;
@@ -317,7 +317,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// Replaces the address registry with `text`, and notes whether the outcome is unknown. A denial by RBAC or
-    /// admission control counts as success, because the permissions of earlier releases do not cover the registry.
+    /// admission control counts as success, because Go kube-vip's permissions do not cover the registry.
     async fn write_registry(&mut self, text: String) -> Result<(), ApiError> {
         let result = self.api.write_registry(text).await;
         self.is_write_uncertain = matches!(result, Err(ApiError::Failed(_)));
@@ -404,7 +404,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     /// Turns a denied request for the address registry into a success with a default value, and
     /// remembers the error for the operator.
     ///
-    /// The RBAC rules of earlier releases do not cover the registry, and changing only the image
+    /// Go kube-vip's RBAC rules do not cover the registry, and changing only the image
     /// must keep working. The same goes for admission policies that allow only known Leases.
     fn tolerate_denial<T: Default>(&mut self, result: Result<T, ApiError>) -> Result<T, ApiError> {
         let Err(ApiError::Forbidden(error)) = result else { return result };

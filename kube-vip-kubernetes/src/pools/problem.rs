@@ -38,7 +38,8 @@ pub(super) enum Problem {
     Reserved { key: String, address: IpAddr },
     /// The address was removed from its pool, or came from `loadBalancerIP`.
     #[error(
-        "{address} is not in address pool {key}, but stays in use; to get a new \
+        "{address} is not in address pool {key}, so it works only if it is served already or \
+         svc_allowed_networks allows it; to get a new \
          address, remove the annotation kube-vip.io/loadbalancerIPs and spec.loadBalancerIP"
     )]
     Outside { key: String, address: IpAddr },

@@ -56,8 +56,7 @@ pub(crate) mod backends {
     /// Writes the backends, except unready ones, as compact arrays of address, port, weight and
     /// node.
     pub(crate) fn serialize<S: Serializer>(all: &[Backend], out: S) -> Result<S::Ok, S::Error> {
-        // An older release may read this file after a downgrade. Unready and terminating endpoints both have weight 0,
-        // so it would confuse them, and send connections to unready ones.
+        // Unready and terminating endpoints both have weight 0, so this format could not tell them apart.
         let serving = all.iter().filter(|backend| !backend.is_unready());
         out.collect_seq(serving.map(|backend| {
             (backend.address, backend.port, backend.weight, backend.node.map(Symbol::as_str))

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::agents::{Agent, CONTAINER, instance_in_liveness_probe, is_enabled, setting};
 use super::cluster::{Cluster, POLL_INTERVAL, name_of, named, namespace_of};
 use super::pods::{Pods, STANDBY_GRACE_PERIOD, State};
-use super::target::{APP_ARMOR, CLEANUP, copy_fields};
+use super::target::copy_fields;
 use super::{Overrides, Result, Target, UninstallError, nodes};
 use crate::inspect::text;
 
@@ -208,22 +208,6 @@ impl DaemonSet {
         Ok(())
     }
 
-    /// Warns of every DaemonSet but the named one in which an interrupted uninstallation has left
-    /// an init container. See [`leftover_cleanup_warning`].
-    ///
-    /// # Errors
-    ///
-    /// The list request fails.
-    pub async fn warnings_about_others(
-        cluster: &Cluster,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Vec<String>> {
-        let mut others = cluster.list(ALL_DAEMON_SETS, ListParams::default()).await?;
-        others.retain(|other| namespace_of(other) != namespace || name_of(other) != name);
-        Ok(others.iter().filter_map(leftover_cleanup_warning).collect())
-    }
-
     /// Lists each DaemonSet that runs this program as `NAME -n NAMESPACE`, the arguments that
     /// `uninstall` takes.
     ///
@@ -323,33 +307,6 @@ async fn wait_while_pending(
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
-}
-
-/// A warning with a repair command, if the agents' DaemonSet still has the `cleanup` init container that an interrupted
-/// `uninstall` of an earlier release has left. `None` for any other DaemonSet.
-pub fn leftover_cleanup_warning(daemon_set: &Value) -> Option<String> {
-    // Only a DaemonSet of agents can be affected.
-    agent_container(daemon_set)?;
-    let cleanup = named(&daemon_set["spec"]["template"]["spec"]["initContainers"], CLEANUP)?;
-    if cleanup["args"][0] != "cleanup" {
-        return None;
-    }
-
-    // That uninstall also changed `maxUnavailable`, so the patch resets it to the Kubernetes default.
-    let repair = json!({ "spec": {
-        "template": {
-            "metadata": { "annotations": { format!("{APP_ARMOR}/{CLEANUP}"): null } },
-            "spec": { "initContainers": [{ "name": CLEANUP, "$patch": "delete" }] },
-        },
-        "updateStrategy": { "rollingUpdate": { "maxUnavailable": 1 } },
-    } });
-    let namespace = namespace_of(daemon_set);
-    let name = name_of(daemon_set);
-    Some(format!(
-        "an interrupted uninstall has left the init container {CLEANUP} in the DaemonSet \
-         {namespace}/{name}, so its next update would end all connections; run: \
-         kubectl -n {namespace} patch daemonset {name} -p '{repair}'"
-    ))
 }
 
 pub(super) fn agent_container(daemon_set: &Value) -> Option<&Value> {

@@ -22,7 +22,7 @@ mod removal;
 mod target;
 
 pub use self::cluster::Cluster;
-pub use self::daemon_set::{DaemonSet, leftover_cleanup_warning};
+pub use self::daemon_set::DaemonSet;
 pub use self::job::job;
 pub use self::nodes::{Outcome, Outcomes};
 pub use self::pods::{EXPIRY_VARIABLE, STANDBY_GRACE_PERIOD};

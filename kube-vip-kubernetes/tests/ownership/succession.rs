@@ -1,5 +1,5 @@
-//! The rule of release `f63a97b`, which remembers handovers instead of recording them: a node that takes an address under
-//! a new Lease must first have held the old one. It is the simulation's positive control, and a peer during upgrades.
+//! A rule that remembers handovers instead of recording them: a node that takes an address under
+//! a new Lease must first have held the old one. It is the simulation's positive control.
 //!
 //! Its special case for Services created within one second is omitted, because simulated Services have a strict order.
 

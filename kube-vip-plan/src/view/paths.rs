@@ -35,7 +35,7 @@ pub struct ProbeHop {
 /// Whether the network carries one kind of packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PathState {
-    /// Not probed, or no result yet. The path is used, since older agents never answer path probes.
+    /// Not probed, or no result yet. The path is used.
     #[default]
     Unknown,
     /// Probes arrive.

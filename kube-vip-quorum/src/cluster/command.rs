@@ -1,6 +1,7 @@
 //! Raft log commands and their effect on the cluster state.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,13 @@ pub enum Command {
     Drain { node: NodeId, drained: bool },
     /// Marks backends as ready or unready for all hosts.
     Ready(Verdicts),
+}
+
+/// For openraft's log messages.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
 }
 
 /// Reason why a command was rejected.

@@ -43,7 +43,7 @@ pub struct Host {
     /// A drained host gets no VIPs.
     #[serde(default)]
     pub drained: bool,
-    /// The host's configured VIPs; it can hold no others. Older releases send `None`, which allows all.
+    /// The host's configured VIPs; it can hold no others. Stored records may have `None`, which allows all.
     #[serde(default)]
     pub vips: Option<BTreeSet<IpAddr>>,
     /// The host only votes.

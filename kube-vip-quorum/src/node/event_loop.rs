@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::sleep;
 
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
@@ -210,7 +211,7 @@ impl Inner {
             return Some(failure);
         }
 
-        let running = self.raft.metrics().borrow().running_state.clone();
+        let running = self.raft.metrics().borrow_watched().running_state.clone();
         match running {
             Err(error) => Some(format!("Raft stopped on this host: {error}")),
             Ok(()) if self.raft_stopped.load(Ordering::Relaxed) => {
@@ -223,7 +224,7 @@ impl Inner {
     /// Creates the leader state when this host becomes the Raft leader, and drops it when that term ends. Returns true
     /// if a term has just begun.
     fn sync_leadership(&self, previous_leader: Option<NodeId>, now: Boot) -> bool {
-        let metrics = self.raft.server_metrics().borrow().clone();
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
         let own_term = self.own_term(metrics.state, &metrics.vote);
 
         let mut leader_state = self.leader_state.lock();
@@ -449,7 +450,7 @@ impl Inner {
     /// On a voter that does not lead, asks the other voters whether they would elect this host (a Raft pre-vote), once
     /// the election timer has expired. Starts the real election as soon as a majority agrees.
     async fn run_pre_vote_if_due(self: &Arc<Self>, now: Boot) {
-        let metrics = self.raft.server_metrics().borrow().clone();
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let node = self.store.node();
         if self.leader_state.lock().is_some() || !membership.voter_ids().any(|id| id == node) {
@@ -573,7 +574,7 @@ impl Inner {
 
     /// Keeps one RPC client, with current addresses, for each member of the Raft cluster, and drops all others.
     fn sync_peer_clients(&self) {
-        let metrics = self.raft.server_metrics().borrow().clone();
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let cluster = Arc::clone(&self.applied.borrow().cluster);
 

@@ -3,13 +3,16 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::{AppendError, VoteRequest, VoteResponse};
 use openraft::storage::RaftLogStorage as _;
 
-use super::wire::{RenewRequest, RenewResponse, Request, Response};
+use super::wire::{
+    AppendResponse, RenewRequest, RenewResponse, Request, Response, SnapshotChunk, SnapshotResponse,
+};
 use super::{AdminCommand, AdminError, Inner, caught_up_leader_state, random};
 use crate::cluster::{LeaderTerm, NodeId};
-use crate::raft::LogId;
+use crate::raft::{LogId, Snapshot, Types, Vote};
 use crate::transport::{Handler, Hello, Keyring, ResponseFuture};
 
 impl Handler for Inner {
@@ -71,12 +74,18 @@ impl Inner {
                 Response::PreVote(self.grant_pre_vote(last_log_id).await)
             }
             _ if !has_joined => return None,
-            Request::Append(request) => Response::Append(self.raft.append_entries(request).await),
-            Request::Snapshot(request) => {
-                Response::Snapshot(self.raft.install_snapshot(request).await)
+            Request::Append(request) => {
+                Response::Append(Ok(match self.raft.append_entries(request).await.ok()? {
+                    Ok(_) => AppendResponse::Success,
+                    Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+                    Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+                }))
+            }
+            Request::Snapshot(chunk) => {
+                Response::Snapshot(Ok(SnapshotResponse { vote: self.receive(chunk).await? }))
             }
             Request::Vote { request, transferred_by } => {
-                Response::Vote(self.vote(request, transferred_by).await)
+                Response::Vote(Ok(self.vote(request, transferred_by).await?))
             }
             Request::Heartbeat { leader } => Response::Acknowledged(self.acknowledge(leader).await),
             Request::Renew(request) if request.grants.node == peer.node => {
@@ -98,6 +107,28 @@ impl Inner {
         })
     }
 
+    /// Collects a snapshot, and installs it with its last chunk. Returns `None` if an earlier chunk is missing.
+    async fn receive(&self, mut chunk: SnapshotChunk) -> Option<Vote> {
+        if chunk.offset > 0 {
+            let mut earlier = self.partial_snapshot.lock().take()?;
+            if (earlier.vote, &earlier.meta, earlier.data.len())
+                != (chunk.vote, &chunk.meta, chunk.offset)
+            {
+                return None;
+            }
+            earlier.data.append(&mut chunk.data);
+            chunk.data = earlier.data;
+        }
+
+        let vote = chunk.vote;
+        if !chunk.done {
+            *self.partial_snapshot.lock() = Some(chunk);
+            return Some(vote);
+        }
+        let snapshot = Snapshot { meta: chunk.meta, snapshot: chunk.data };
+        Some(self.raft.install_full_snapshot(vote, snapshot).await.ok()?.vote)
+    }
+
     /// Executes an administrator's command that `peer` has forwarded. Refuses it unless the peer is a member, because
     /// a removed host could otherwise readmit itself.
     async fn execute_for_peer(
@@ -117,7 +148,8 @@ impl Inner {
     /// Whether `node` is a member, according to the local state.
     fn has_member(&self, node: NodeId) -> bool {
         let metrics = self.raft.server_metrics();
-        let is_member = metrics.borrow().membership_config.membership().get_node(&node).is_some();
+        let is_member =
+            metrics.borrow_watched().membership_config.membership().get_node(&node).is_some();
         is_member || self.applied.borrow().cluster.hosts.contains_key(&node)
     }
 
@@ -131,28 +163,29 @@ impl Inner {
 
     /// Handles a Raft vote request. Denies it while the current leader's VIP grants may be valid, and otherwise lets
     /// openraft decide. `transferred_by` is the leader that has handed its leadership to the candidate, if any.
-    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn vote(
         &self,
-        request: VoteRequest<NodeId>,
+        mut request: VoteRequest<Types>,
         transferred_by: Option<LeaderTerm>,
-    ) -> Result<VoteResponse<NodeId>, openraft::error::RaftError<NodeId>> {
+    ) -> Option<VoteResponse<Types>> {
         // Hold this lock until the vote is persisted, so that no heartbeat is acknowledged meanwhile.
         let voter = self.voter.lock().await;
         let current_leader = self.store.follows();
         if let Err(withheld) = voter.may_vote(transferred_by, current_leader, self.clock.now()) {
             tracing::debug!(candidate = %request.vote, "{withheld}");
-            let vote = self.store.log().vote().unwrap_or_default();
-            return Ok(VoteResponse { vote, vote_granted: false, last_log_id: None });
+            let vote = self.store.log().vote().unwrap_or(Vote::new(0, 0));
+            return Some(VoteResponse::new(vote, None, false));
         }
 
-        let response = self.raft.vote(request).await?;
+        // The grants have decided, so waive openraft's `LEADER_LEASE` as for a transfer.
+        request.leadership_transfer_from = self.store.log().vote();
+        let response = self.raft.vote(request).await.ok()?;
         drop(voter);
         if response.vote_granted {
             // Postpone this host's own campaign, which could depose the candidate.
             self.election.lock().voted(random(), self.clock.now());
         }
-        Ok(response)
+        Some(response)
     }
 
     /// Answers a Raft pre-vote: whether this host would vote for a candidate whose log ends at `candidate_log_id`. It
@@ -201,7 +234,7 @@ impl Inner {
         if transferred_by.is_some() {
             *self.transferred_at.lock() = Some(now);
         }
-        if let Err(error) = self.raft.trigger().elect().await {
+        if let Err(error) = self.raft.trigger().elect(/* pre_vote */ false).await {
             tracing::warn!(%error, "failed to start a leader election");
         }
     }
@@ -245,7 +278,7 @@ impl Inner {
 
     pub(super) fn is_voter(&self) -> bool {
         let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let node = self.store.node();
         metrics.membership_config.membership().voter_ids().any(|id| id == node)
     }

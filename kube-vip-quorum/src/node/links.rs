@@ -6,26 +6,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::AnyError;
-use openraft::error::{
-    InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable,
-};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::v2::RaftNetworkV2;
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 
 use super::Settings;
-use super::wire::{Request, Response};
+use super::wire::{AppendResponse, Request, Response, SnapshotChunk};
 use crate::cluster::{LeaderTerm, NodeId};
-use crate::raft::{Member, Types};
+use crate::raft::{Member, Snapshot, Types, Vote};
 use crate::store::Store;
 use crate::transport::{CallError, Client, Hello, Lane, Protection, VERSIONS};
 
 /// Delay before openraft retries an unreachable peer.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// JSON takes up to four characters for a byte, and a message has at most 4 MiB.
+const SNAPSHOT_CHUNK: usize = 256 << 10;
 
 /// Addresses and client of each peer.
 type Clients = BTreeMap<NodeId, (Vec<SocketAddr>, Arc<Client>)>;
@@ -171,73 +171,80 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-type Failure<E> = RPCError<NodeId, Member, E>;
-
 impl RaftClient {
-    /// Sends a Raft RPC to this client's peer, and converts a failure to openraft's error type.
-    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
-    async fn call<E: std::error::Error>(
+    async fn call(
         &self,
         lane: Lane,
         request: &Request,
         option: &RPCOption,
-    ) -> Result<Response, Failure<E>> {
+    ) -> Result<Response, RPCError<Types>> {
         let Some(client) = self.links.peer(self.node) else {
-            let error = AnyError::error("unknown peer address");
-            return Err(RPCError::Unreachable(Unreachable::from(error)));
+            return Err(Unreachable::from_string("unknown peer address").into());
         };
 
         let result = self.links.call(&client, lane, request, option.hard_ttl()).await;
         result.map_err(|error| match error {
-            CallError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
-            _ => RPCError::Network(NetworkError::new(&error)),
+            CallError::Unreachable { .. } => Unreachable::new(&error).into(),
+            _ => NetworkError::new(&error).into(),
         })
     }
-
-    #[expect(clippy::result_large_err, reason = "openraft's own error")]
-    fn wrap_remote_error<T, E: std::error::Error>(
-        &self,
-        result: Result<T, E>,
-    ) -> Result<T, Failure<E>> {
-        result.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node, error)))
-    }
 }
 
-fn unexpected_response<E: std::error::Error>() -> Failure<E> {
-    RPCError::Network(NetworkError::from(AnyError::error("unexpected response")))
+fn unexpected(response: &Response) -> RPCError<Types> {
+    Unreachable::from_string(format!("unexpected response {response:?}")).into()
 }
 
-impl RaftNetwork<Types> for RaftClient {
+impl RaftNetworkV2<Types> for RaftClient {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, Failure<RaftError<NodeId>>> {
-        match self.call(Lane::Bulk, &Request::Append(request), &option).await? {
-            Response::Append(result) => self.wrap_remote_error(result),
-            _ => Err(unexpected_response()),
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
+        let response = self.call(Lane::Bulk, &Request::Append(request), &option).await?;
+        match (response, previous) {
+            (Response::Append(Ok(AppendResponse::Success)), _) => Ok(Ok(last)),
+            (Response::Append(Ok(AppendResponse::Conflict)), Some(log_id)) => {
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            (Response::Append(Ok(AppendResponse::HigherVote(vote))), _) => {
+                Ok(Err(AppendError::HigherVote(vote)))
+            }
+            (response, _) => Err(unexpected(&response)),
         }
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        request: InstallSnapshotRequest<Types>,
+        vote: Vote,
+        Snapshot { meta, snapshot }: Snapshot,
+        _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<NodeId>, Failure<RaftError<NodeId, InstallSnapshotError>>>
-    {
-        match self.call(Lane::Bulk, &Request::Snapshot(request), &option).await? {
-            Response::Snapshot(result) => self.wrap_remote_error(result),
-            _ => Err(unexpected_response()),
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let mut offset = 0;
+        for data in snapshot.chunks(SNAPSHOT_CHUNK) {
+            let done = offset + data.len() == snapshot.len();
+            let chunk = SnapshotChunk { vote, meta: meta.clone(), offset, data: data.into(), done };
+            match self.call(Lane::Bulk, &Request::Snapshot(chunk), &option).await? {
+                Response::Snapshot(Ok(response)) if response.vote > vote => {
+                    return Ok(SnapshotResponse::new(response.vote));
+                }
+                Response::Snapshot(Ok(_)) => offset += data.len(),
+                response => return Err(unexpected(&response).into()),
+            }
         }
+        Ok(SnapshotResponse::new(vote))
     }
 
     /// Sends a Raft vote request. After a leadership transfer it names the old leader, so that the peer may vote
     /// without waiting for that leader's VIP grants to expire.
     async fn vote(
         &mut self,
-        request: VoteRequest<NodeId>,
+        request: VoteRequest<Types>,
         option: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, Failure<RaftError<NodeId>>> {
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let transferred_by = *self.links.transferred_by.lock();
         // A leadership transfer applies only to the term directly after the old leader's.
         let transferred_by = transferred_by
@@ -245,12 +252,12 @@ impl RaftNetwork<Types> for RaftClient {
 
         let request = Request::Vote { request, transferred_by };
         match self.call(self.links.next_urgent_lane(), &request, &option).await? {
-            Response::Vote(result) => self.wrap_remote_error(result),
-            _ => Err(unexpected_response()),
+            Response::Vote(Ok(response)) => Ok(response),
+            response => Err(unexpected(&response)),
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY_DELAY))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(RETRY_DELAY)))
     }
 }

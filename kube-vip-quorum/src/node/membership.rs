@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{AdminCommand, AdminError, not_leading};
@@ -385,7 +386,7 @@ impl Inner {
 
     /// Whether the leader has replicated its log to `node`, except for at most [`MAX_LEARNER_LAG`] entries.
     fn has_caught_up(&self, node: NodeId) -> bool {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         let replication = metrics.replication.unwrap_or_default();
         let replicated_index = match replication.get(&node) {
             Some(Some(log_id)) => log_id.index,
@@ -397,7 +398,7 @@ impl Inner {
     }
 
     pub(super) fn voters(&self) -> Voters {
-        let metrics = self.raft.server_metrics().borrow().clone();
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
         Voters::new(metrics.membership_config.membership().get_joint_config().clone())
     }
 
@@ -547,8 +548,8 @@ impl Inner {
     /// Hands the Raft leadership to another host: stops granting VIPs, asks the best successor to start an election,
     /// and waits briefly for this term to end.
     async fn transfer_leadership(&self) {
-        // openraft's followers reject vote requests for a while after the leader's last message. Pause its heartbeats
-        // until that time has passed. VIPs are still granted meanwhile.
+        // Hosts with openraft 0.9 reject vote requests for this long after the leader's last Raft message. VIPs are
+        // still granted meanwhile.
         self.raft_heartbeats_paused.store(true, Ordering::Relaxed);
         sleep(REPLICATION_TIMEOUT + Duration::from_millis(10)).await;
 
@@ -585,7 +586,7 @@ impl Inner {
     /// most complete log.
     fn successor(&self) -> Option<NodeId> {
         let now = self.clock.now();
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         let replicated_log_ids = metrics.replication.unwrap_or_default();
 
         let guard = self.leader_state.lock();

@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::{Raft, SnapshotPolicy};
+use openraft::{SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -42,7 +42,7 @@ use self::links::{Links, Network};
 use crate::cluster::{NodeId, Vip};
 use crate::grant::{Election, Holder, LeaderState, Lease, Voter};
 use crate::messaging::Receiver;
-use crate::raft::{Applied, Types};
+use crate::raft::{Applied, Raft};
 use crate::readiness::{HealthAggregator, HealthReporter};
 use crate::store::{Store, StoreError};
 use crate::time::{Boot, Clock};
@@ -53,9 +53,12 @@ pub use kube_vip_types::quorum::even_number;
 pub use settings::{Bootstrap, BootstrapProbe, Peer, ProbeFuture, Settings, SettingsError};
 pub use state::{MemberStatus, NodeStatus, Role};
 
-/// openraft's RPC timeout and leader lease. openraft rejects votes for this long after its last message; the grant
-/// protocol withholds them longer, counting from its own heartbeat.
+/// openraft's RPC timeout.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// openraft accepts writes only for this long after a majority has answered, and rejects votes meanwhile. The grant
+/// protocol has its own heartbeats and withholds votes itself, so this lease is never meant to end.
+const LEADER_LEASE: Duration = Duration::from_hours(24);
 
 /// Enforces VIP leases. The agent implements it in the kernel.
 pub trait Fence: Send + Sync + 'static {
@@ -109,7 +112,7 @@ impl AdminClient {
 struct Inner {
     settings: Settings,
     store: Store,
-    raft: Raft<Types>,
+    raft: Raft,
     clock: Arc<dyn Clock>,
     fence: Arc<dyn Fence>,
     links: Arc<Links>,
@@ -132,6 +135,7 @@ struct Inner {
     bootstrap: Mutex<Bootstrap>,
     applied: watch::Receiver<Applied>,
     status: watch::Sender<NodeStatus>,
+    partial_snapshot: Mutex<Option<wire::SnapshotChunk>>,
     /// Serializes membership changes.
     membership_change: tokio::sync::Mutex<()>,
     /// Serializes the commands that change a member's record.
@@ -140,7 +144,7 @@ struct Inner {
     transferred_at: Mutex<Option<Boot>>,
     wake: Notify,
     renew_now: Notify,
-    /// Suppresses openraft heartbeats, so that its leader lease expires before a transfer.
+    /// Suppresses openraft's heartbeats before a transfer.
     raft_heartbeats_paused: AtomicBool,
     /// A graceful shutdown is in progress.
     leaving: AtomicBool,
@@ -198,6 +202,7 @@ impl Node {
             bootstrap: Mutex::new(settings.bootstrap),
             applied: store.machine().applied(),
             status: watch::Sender::new(NodeStatus::default()),
+            partial_snapshot: Mutex::default(),
             membership_change: tokio::sync::Mutex::default(),
             host_records_lock: tokio::sync::Mutex::default(),
             // When a leader last handed its leadership to this host.
@@ -355,7 +360,7 @@ async fn listen(inner: &Arc<Inner>) -> Result<Server, StartError> {
 }
 
 /// Starts openraft on `store`, with its own timers turned off.
-async fn start_raft(store: &Store, network: Network) -> Result<Raft<Types>, StartError> {
+async fn start_raft(store: &Store, network: Network) -> Result<Raft, StartError> {
     let timeout_ms = REPLICATION_TIMEOUT.as_millis() as u64;
     let config = openraft::Config {
         cluster_name: String::from("kube-vip"),
@@ -363,15 +368,15 @@ async fn start_raft(store: &Store, network: Network) -> Result<Raft<Types>, Star
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
-        // So these durations only set RPC timeouts and openraft's leader lease. openraft requires them to ascend.
+        // So the first two durations are only RPC timeouts. openraft requires them to ascend.
         heartbeat_interval: timeout_ms,
         election_timeout_min: timeout_ms + 1,
-        election_timeout_max: timeout_ms + 2,
+        election_timeout_max: LEADER_LEASE.as_millis() as u64,
+        removed_leader_step_down: StepDownPolicy::After(0),
         install_snapshot_timeout: 5000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(1000),
         max_in_snapshot_log_to_keep: 200,
         purge_batch_size: 100,
-        snapshot_max_chunk_size: 256 << 10,
         ..openraft::Config::default()
     };
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 
 use openraft::Membership;
+use openraft::async_runtime::WatchReceiver as _;
 
 use super::Inner;
 use crate::cluster::{Cluster, LeaderTerm, NodeId, Vip};
@@ -81,7 +82,7 @@ impl Inner {
     /// from the cluster's, once for each difference.
     pub(super) fn publish_status(&self) {
         let now = self.clock.now();
-        let metrics = self.raft.server_metrics().borrow().clone();
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
         let applied = self.applied.borrow().clone();
         let membership = metrics.membership_config.membership();
         // The leader according to this host's persisted vote.

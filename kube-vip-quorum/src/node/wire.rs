@@ -1,16 +1,12 @@
 //! RPC messages between quorum members. The serialized names are part of the JSON wire format.
 
-use openraft::error::{InstallSnapshotError, RaftError};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 
 use super::admin::{AdminCommand, AdminError};
 use crate::cluster::{Host, LeaderTerm, NodeId};
 use crate::grant::{GrantRequest, GrantResponse};
-use crate::raft::{LogId, Types};
+use crate::raft::{LogId, SnapshotMeta, Types, Vote};
 use crate::readiness::HealthReport;
 use crate::transport::ClusterId;
 
@@ -20,12 +16,12 @@ pub(super) enum Request {
     Append(AppendEntriesRequest<Types>),
     /// Raft vote request.
     Vote {
-        request: VoteRequest<NodeId>,
+        request: VoteRequest<Types>,
         /// The leader that transferred leadership to the candidate.
         #[serde(rename = "claim")]
         transferred_by: Option<LeaderTerm>,
     },
-    Snapshot(InstallSnapshotRequest<Types>),
+    Snapshot(SnapshotChunk),
     /// Pre-vote request, with the candidate's last log ID.
     #[serde(rename = "canvass")]
     PreVote {
@@ -61,9 +57,9 @@ pub(super) enum Request {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Response {
-    Append(Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>>),
-    Vote(Result<VoteResponse<NodeId>, RaftError<NodeId>>),
-    Snapshot(Result<InstallSnapshotResponse<NodeId>, RaftError<NodeId, InstallSnapshotError>>),
+    Append(RaftResult<AppendResponse>),
+    Vote(RaftResult<VoteResponse<Types>>),
+    Snapshot(RaftResult<SnapshotResponse>),
     /// Whether the pre-vote is granted.
     #[serde(rename = "canvassed")]
     PreVote(bool),
@@ -76,6 +72,30 @@ pub(super) enum Response {
     Admin(Result<(), AdminError>),
     /// Empty response.
     Done,
+}
+
+/// An error says only that Raft has stopped on the peer.
+type RaftResult<T> = Result<T, serde_json::Value>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum AppendResponse {
+    Success,
+    Conflict,
+    HigherVote(Vote),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SnapshotChunk {
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotMeta,
+    pub(super) offset: usize,
+    pub(super) data: Vec<u8>,
+    pub(super) done: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SnapshotResponse {
+    pub(super) vote: Vote,
 }
 
 /// A periodic grant request, with a piggybacked health report.

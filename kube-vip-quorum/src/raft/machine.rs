@@ -1,21 +1,19 @@
 //! The Raft state machine: applies entries, notifies watchers and manages snapshots.
 
-use std::fmt::Display;
-use std::io::Cursor;
+use std::io;
 use std::sync::Arc;
 
 use anyhow::ensure;
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    StorageIOError, StoredMembership,
-};
+use futures_util::{Stream, TryStreamExt as _};
+use openraft::alias::StoredMembershipOf;
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder, StoredMembership};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::{Entry, LogId, Member, Types};
-use crate::cluster::{Cluster, LeaderTerm, NodeId, Refused};
+use super::{LogId, Snapshot, SnapshotMeta, Types};
+use crate::cluster::{Cluster, LeaderTerm};
 use crate::store::Snapshots;
 
 /// Version of the snapshots that are written. One with a higher version is refused.
@@ -35,7 +33,7 @@ pub struct Applied {
 struct State {
     version: u32,
     last: Option<LogId>,
-    membership: StoredMembership<NodeId, Member>,
+    membership: StoredMembershipOf<Types>,
     cluster: Cluster,
 }
 
@@ -46,8 +44,6 @@ pub struct Machine {
     snapshots: Snapshots,
     applied: watch::Sender<Applied>,
 }
-
-type StorageError = openraft::StorageError<NodeId>;
 
 impl Machine {
     /// Restores the state machine from the last snapshot.
@@ -85,13 +81,11 @@ impl Machine {
         // Send under the lock, so that updates stay in order.
         self.applied.send_replace(applied);
     }
+}
 
-    fn meta(state: &State) -> SnapshotMeta<NodeId, Member> {
-        SnapshotMeta {
-            last_log_id: state.last,
-            last_membership: state.membership.clone(),
-            snapshot_id: state.last.map_or_else(String::new, |last| last.to_string()),
-        }
+impl State {
+    fn meta(&self) -> SnapshotMeta {
+        SnapshotMeta { last_log_id: self.last, last_membership: self.membership.clone() }
     }
 }
 
@@ -107,87 +101,72 @@ fn decode(bytes: &[u8]) -> anyhow::Result<State> {
     Ok(serde_json::from_slice(bytes)?)
 }
 
-fn storage_error(error: impl Display) -> StorageError {
-    StorageIOError::write_state_machine(AnyError::error(error)).into()
-}
-
 impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId>, StoredMembership<NodeId, Member>), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
         let state = self.state.lock();
         Ok((state.last, state.membership.clone()))
     }
 
-    /// Applies committed log entries, publishes the new state, and returns for each entry whether it was accepted.
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Result<(), Refused>>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let mut results = Vec::new();
-        {
+        let entries: Vec<_> = entries.try_collect().await?;
+        let mut responses = Vec::new();
+        for (entry, responder) in entries {
             let mut state = self.state.lock();
-            for entry in entries {
-                state.last = Some(entry.log_id);
-                let result = match entry.payload {
-                    EntryPayload::Blank => Ok(()),
-                    EntryPayload::Normal(command) => state.cluster.apply(&command),
-                    EntryPayload::Membership(membership) => {
-                        state.membership = StoredMembership::new(Some(entry.log_id), membership);
-                        Ok(())
-                    }
-                };
-                results.push(result);
-            }
+            state.last = Some(entry.log_id);
+            let result = match entry.payload {
+                EntryPayload::Blank => Ok(()),
+                EntryPayload::Normal(command) => state.cluster.apply(&command),
+                EntryPayload::Membership(membership) => {
+                    state.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    Ok(())
+                }
+            };
+            responses.extend(responder.map(|responder| (responder, result)));
         }
 
+        // A writer that has its response must find its command applied.
         self.publish_applied();
-        Ok(results)
+        for (responder, result) in responses {
+            responder.send(result);
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    /// Replaces the state with a snapshot from the leader, after writing it to disk with the position from `meta`.
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<NodeId, Member>,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
-        let bytes = snapshot.into_inner();
-        let mut state = decode(&bytes).map_err(storage_error)?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, bytes: Vec<u8>) -> io::Result<()> {
+        let mut state = decode(&bytes).map_err(io::Error::other)?;
         state.last = meta.last_log_id;
         state.membership = meta.last_membership.clone();
 
-        let bytes = serde_json::to_vec(&state).map_err(storage_error)?;
-        self.snapshots.save(bytes).await.map_err(storage_error)?;
+        self.snapshots.save(serde_json::to_vec(&state)?).await.map_err(io::Error::other)?;
         *self.state.lock() = state;
         self.publish_applied();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let Some(bytes) = self.snapshots.last() else { return Ok(None) };
-        let state = decode(&bytes).map_err(storage_error)?;
-        let meta = Self::meta(&state);
-        Ok(Some(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) }))
+        let state = decode(&bytes).map_err(io::Error::other)?;
+        Ok(Some(Snapshot { meta: state.meta(), snapshot: bytes }))
     }
 }
 
 impl RaftSnapshotBuilder<Types> for Machine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let state = self.state.lock().clone();
-        let bytes = serde_json::to_vec(&state).map_err(storage_error)?;
-        self.snapshots.save(bytes.clone()).await.map_err(storage_error)?;
-        let meta = Self::meta(&state);
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
+        let bytes = serde_json::to_vec(&state)?;
+        self.snapshots.save(bytes.clone()).await.map_err(io::Error::other)?;
+        Ok(Snapshot { meta: state.meta(), snapshot: bytes })
     }
 }

@@ -2,9 +2,9 @@
 
 mod machine;
 
-use std::io::Cursor;
 use std::net::SocketAddr;
 
+use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, VoteOf};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Command, LeaderTerm, NodeId, Refused};
@@ -26,13 +26,14 @@ openraft::declare_raft_types!(
         R = Result<(), Refused>,
         NodeId = NodeId,
         Node = Member,
-        Entry = openraft::Entry<Types>,
-        SnapshotData = Cursor<Vec<u8>>,
 );
 
-pub type Vote = openraft::Vote<NodeId>;
-pub type LogId = openraft::LogId<NodeId>;
-pub type Entry = openraft::Entry<Types>;
+pub type Raft = openraft::Raft<Types, Machine>;
+pub type Vote = VoteOf<Types>;
+pub type LogId = LogIdOf<Types>;
+pub type Entry = EntryOf<Types>;
+pub type Snapshot = SnapshotOf<Types, Vec<u8>>;
+pub type SnapshotMeta = SnapshotMetaOf<Types>;
 
 /// The term and leader of a committed vote; `None` during an election.
 pub fn elected(vote: &Vote) -> Option<LeaderTerm> {

@@ -7,8 +7,8 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{AnyError, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::RaftLogReader;
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -18,8 +18,6 @@ use super::record;
 use super::writer::{Callback, Writer};
 use crate::cluster::NodeId;
 use crate::raft::{Entry, LogId, Types, Vote};
-
-type StorageError = openraft::StorageError<NodeId>;
 
 /// A payload of the log file.
 #[derive(Debug, Serialize, Deserialize)]
@@ -182,23 +180,23 @@ fn completion() -> (Callback, impl Future<Output = io::Result<()>>) {
     (callback, written)
 }
 
-fn storage_error(error: &io::Error) -> StorageError {
-    StorageIOError::write_logs(AnyError::new(error)).into()
-}
-
 impl RaftLogReader<Types> for LogStore {
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         Ok(self.state.lock().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.vote())
     }
 }
 
 impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let state = self.state.lock();
         let last = state.entries.values().next_back().map(|entry| entry.log_id);
         Ok(LogState { last_purged_log_id: state.purged, last_log_id: last.or(state.purged) })
@@ -208,27 +206,18 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let written = self.append_record(&Record::Vote(*vote)).await;
-        written.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?;
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.append_record(&Record::Vote(*vote)).await?;
         self.state.lock().vote = Some(*vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.vote())
-    }
-
     /// Adds entries to the log in memory, and queues them for the writer thread. `callback` learns when they are on
     /// disk.
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Types>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        I: IntoIterator<Item = Entry> + Send,
+        I::IntoIter: Send,
     {
         let mut payloads = Vec::new();
         {
@@ -239,19 +228,19 @@ impl RaftLogStorage<Types> for LogStore {
             }
         }
 
-        self.writer.append(payloads, Box::new(|result| callback.log_io_completed(result)));
+        self.writer.append(payloads, Box::new(|result| callback.io_completed(result)));
         Ok(())
     }
 
-    async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        let record = Record::Truncate { since: since.index };
-        self.append_record(&record).await.map_err(|error| storage_error(&error))?;
-        self.state.lock().truncate(since.index);
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        let since = last_kept.map_or(0, |last| last.index + 1);
+        self.append_record(&Record::Truncate { since }).await?;
+        self.state.lock().truncate(since);
         Ok(())
     }
 
     /// Removes the entries up to and including `upto`, which a snapshot covers, and rewrites the log file without them.
-    async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let payloads = {
             let mut state = self.state.lock();
             state.purge(upto);
@@ -261,6 +250,6 @@ impl RaftLogStorage<Types> for LogStore {
 
         let (callback, written) = completion();
         self.writer.replace(payloads, callback);
-        written.await.map_err(|error| storage_error(&error))
+        written.await
     }
 }

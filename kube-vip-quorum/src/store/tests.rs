@@ -4,7 +4,8 @@ use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine as _};
-use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};
+use openraft::testing::blank_ent;
+use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftLogReader as _, RaftSnapshotBuilder as _};
 
 use super::*;
@@ -39,22 +40,29 @@ impl Drop for Temporary {
 struct Builder;
 
 impl StoreBuilder<Types, LogStore, Machine, Temporary> for Builder {
-    async fn build(
-        &self,
-    ) -> Result<(Temporary, LogStore, Machine), openraft::StorageError<NodeId>> {
+    async fn build(&self) -> Result<(Temporary, LogStore, Machine), openraft::StorageError<Types>> {
         let directory = Temporary::new();
         let store = directory.open().unwrap();
         Ok((directory, store.log(), store.machine()))
     }
 }
 
-#[test]
-fn the_openraft_storage_suite_passes() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test]
+async fn the_openraft_storage_suite_passes() {
+    Suite::test_all(Builder).await.unwrap();
 }
 
 fn entry(term: u64, index: u64) -> crate::raft::Entry {
     blank_ent::<Types>(term, 5, index)
+}
+
+fn log_id(term: u64, node: NodeId, index: u64) -> crate::raft::LogId {
+    openraft::testing::log_id::<Types>(term, node, index)
+}
+
+async fn apply(machine: &mut Machine, entries: impl Iterator<Item = crate::raft::Entry> + Send) {
+    let entries = futures_util::stream::iter(entries.map(|entry| Ok((entry, None))));
+    machine.apply(entries).await.unwrap();
 }
 
 async fn indexes(store: &Store) -> Vec<u64> {
@@ -74,9 +82,9 @@ async fn everything_survives_a_restart() {
     let vote = Vote::new_committed(3, 5);
     log.save_vote(&vote).await.unwrap();
     log.blocking_append((1..=9).map(|index| entry(1, index))).await.unwrap();
-    log.truncate(log_id(1, 5, 8)).await.unwrap();
+    log.truncate_after(Some(log_id(1, 5, 7))).await.unwrap();
     let mut machine = store.machine();
-    machine.apply((1..=5).map(|index| entry(1, index))).await.unwrap();
+    apply(&mut machine, (1..=5).map(|index| entry(1, index))).await;
     let snapshot = machine.build_snapshot().await.unwrap();
     assert_eq!(snapshot.meta.last_log_id, Some(log_id(1, 5, 5)));
     let before = fs::metadata(directory.file("log")).unwrap().len();
@@ -132,7 +140,7 @@ async fn damaged_and_missing_files_are_refused() {
     let directory = Temporary::new();
     let store = directory.open().unwrap();
     store.log().save_vote(&Vote::new(1, 5)).await.unwrap();
-    store.machine().apply([entry(1, 1)]).await.unwrap();
+    apply(&mut store.machine(), [entry(1, 1)].into_iter()).await;
     store.machine().build_snapshot().await.unwrap();
     drop(store);
     for name in ["identity", "log", "snapshot"] {
@@ -250,4 +258,28 @@ fn errors_name_the_path_and_remedy() {
         assert!(error.starts_with("/var/lib/kube-vip/log: failed to sync: "), "{error}");
         assert!(error.contains(advice), "{error}");
     }
+}
+
+/// As openraft 0.9 has written them.
+#[tokio::test]
+async fn format_1_is_stable() {
+    const LOG_RECORDS: [&str; 6] = [
+        r#"{"begin":{"format":1,"node":1}}"#,
+        r#"{"vote":{"leader_id":{"term":2,"node_id":7},"committed":true}}"#,
+        r#"{"purge":{"leader_id":{"term":0,"node_id":0},"index":0}}"#,
+        r#"{"entry":{"log_id":{"leader_id":{"term":2,"node_id":7},"index":1},"payload":"Blank"}}"#,
+        r#"{"entry":{"log_id":{"leader_id":{"term":2,"node_id":7},"index":2},"payload":{"Membership":{"configs":[[1,7]],"nodes":{"1":{"name":"n1","addresses":["10.0.0.1:1"]},"7":{"name":"n2","addresses":[]}}}}}}"#,
+        r#"{"entry":{"log_id":{"leader_id":{"term":2,"node_id":7},"index":3},"payload":{"Normal":{"forget":{"node":9}}}}}"#,
+    ];
+    let records = LOG_RECORDS.map(str::as_bytes);
+    assert_eq!(State::replay(&records, 1).unwrap().payloads(1), records);
+
+    const STATE: &str = r#"{"version":1,"last":{"leader_id":{"term":2,"node_id":7},"index":3},"membership":{"log_id":{"leader_id":{"term":2,"node_id":7},"index":2},"membership":{"configs":[[7]],"nodes":{"7":{"name":"n2","addresses":[]}}}},"cluster":CLUSTER}"#;
+    let state = STATE
+        .replace("CLUSTER", &serde_json::to_string(&crate::cluster::Cluster::default()).unwrap());
+    let directory = Temporary::new();
+    drop(directory.open().unwrap());
+    fs::write(directory.file("snapshot"), record::encode(0, state.as_bytes())).unwrap();
+    let snapshot = directory.open().unwrap().machine().build_snapshot().await.unwrap();
+    assert_eq!(String::from_utf8(snapshot.snapshot).unwrap(), state);
 }

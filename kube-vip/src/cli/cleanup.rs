@@ -14,7 +14,7 @@ use crate::tools::cleanup::{self, Cleaned, standby};
 
 /// Remove the state left by an agent that was killed or kept its data plane on exit
 ///
-/// Removes eBPF programs, maps, pins, VIPs and sockets, including those of older versions. Running agents, even in
+/// Removes eBPF programs, maps, pins, VIPs and sockets. Running agents, even in
 /// containers, are not touched; stop them with SIGINT, which also cleans up.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

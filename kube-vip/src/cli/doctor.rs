@@ -219,7 +219,7 @@ fn unavailable(error: &RequestError) -> Condition {
         // The agent has answered, but has rejected the request or failed to run a command.
         RequestError::Refused(_) | RequestError::Order(_) => "read the agent's log",
         RequestError::Broken { .. } => {
-            "the agent hangs or is an older version: systemctl restart kube-vip, or delete its Pod"
+            "the agent hangs: systemctl restart kube-vip, or delete its Pod"
         }
     };
     Code::AgentUnavailable.condition(HOST, error.to_string(), fix)

@@ -83,25 +83,10 @@ impl Uninstall {
     }
 
     /// Removes the DaemonSet or, if it is already deleted, what its agents have left on the nodes. Reports the nodes
-    /// that were not cleaned. Before that, it warns of any other DaemonSet that an interrupted uninstallation has
-    /// damaged.
+    /// that were not cleaned.
     async fn uninstall(&self) -> Result<()> {
         let Self { namespace, daemonset, .. } = self;
         let cluster = Cluster::connect().await?;
-
-        let warnings = DaemonSet::warnings_about_others(&cluster, namespace, daemonset).await;
-        if let Err(error @ UninstallError::Rejected { code: 403, .. }) = &warnings
-            && self.is_helm_pre_delete_hook()
-        {
-            // Older versions of the Helm chart give their hook too few permissions. Failing would block `helm
-            // uninstall`, so only warn. The error's text ends with "repeat the command", and the warning continues that
-            // sentence.
-            output::warning(&format!("{error} outside Helm, to clean up the nodes"));
-            return Ok(());
-        }
-        for warning in warnings? {
-            output::warning(&warning);
-        }
 
         let agents = DaemonSet::read(&cluster, namespace, daemonset, &self.overrides()).await?;
         let failures = match agents {

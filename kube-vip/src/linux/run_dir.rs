@@ -49,7 +49,7 @@ fn is_read_only(path: &Path) -> bool {
     found.is_some_and(|directory| directory.flags().contains(FsFlags::ST_RDONLY))
 }
 
-/// Creates the directory. An existing default directory, which older versions left world-readable, is restricted to
+/// Creates the directory. An existing default directory, which a kubelet creates world-readable, is restricted to
 /// mode 0700; a custom one keeps its mode.
 pub(crate) fn make(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -78,12 +78,7 @@ fn restrict_permissions(dir: &Path) -> io::Result<()> {
 pub(crate) fn open(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
-    let file = options.mode(0o600).custom_flags(libc::O_NOFOLLOW).open(path)?;
-    if file.metadata()?.mode() & GROUP_AND_OTHERS != 0 {
-        // Older versions used a wider mode. Descriptors that are already open stay valid.
-        file.set_permissions(Permissions::from_mode(0o600))?;
-    }
-    Ok(file)
+    options.mode(0o600).custom_flags(libc::O_NOFOLLOW).open(path)
 }
 
 /// Whether a file is locked, but only by processes that cannot be an agent.
@@ -153,10 +148,9 @@ mod tests {
         assert_eq!(mode(&inner.join("lock")), 0o600);
         fs::create_dir(&old).unwrap();
         fs::write(old.join("lock"), "x").unwrap();
-        fs::set_permissions(old.join("lock"), Permissions::from_mode(0o644)).unwrap();
         restrict_permissions(&old).unwrap();
         open(&old.join("lock")).unwrap();
-        assert_eq!((mode(&old), mode(&old.join("lock"))), (0o700, 0o600));
+        assert_eq!(mode(&old), 0o700);
         assert_eq!(fs::read(old.join("lock")).unwrap(), b"x");
     }
 

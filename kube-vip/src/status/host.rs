@@ -28,7 +28,7 @@ pub(crate) enum HostResponse {
         version: String,
     },
     Failed(String),
-    /// The agent cannot do this at all. An older one answers so too.
+    /// The agent cannot do this at all.
     Refused(String),
 }
 

@@ -3,7 +3,7 @@ kind: DaemonSet
 metadata:
   labels:
     app.kubernetes.io/name: kube-vip-ds
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: "0.3.0"
   name: kube-vip-ds
   namespace: kube-system
 spec:
@@ -16,7 +16,7 @@ spec:
         container.apparmor.security.beta.kubernetes.io/kube-vip: unconfined
       labels:
         app.kubernetes.io/name: kube-vip-ds
-        app.kubernetes.io/version: 0.3.0
+        app.kubernetes.io/version: "0.3.0"
     spec:
       affinity:
         nodeAffinity:
@@ -68,7 +68,7 @@ spec:
         - name: address
           value: control-plane.invalid
         - name: prometheus_server
-          value: :2112
+          value: ":2112"
         - name: vip_keeponexit
           value: "true"
         image: kube-vip:0.3.0

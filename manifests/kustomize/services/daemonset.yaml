@@ -3,7 +3,7 @@ kind: DaemonSet
 metadata:
   labels:
     app.kubernetes.io/name: kube-vip-ds
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: "0.3.0"
   name: kube-vip-ds
   namespace: kube-system
 spec:
@@ -16,7 +16,7 @@ spec:
         container.apparmor.security.beta.kubernetes.io/kube-vip: unconfined
       labels:
         app.kubernetes.io/name: kube-vip-ds
-        app.kubernetes.io/version: 0.3.0
+        app.kubernetes.io/version: "0.3.0"
     spec:
       containers:
       - args:
@@ -51,7 +51,7 @@ spec:
           value: "2"
         - name: vip_address
         - name: prometheus_server
-          value: :2113
+          value: ":2113"
         - name: vip_keeponexit
           value: "true"
         - name: svc_takeover

@@ -128,9 +128,9 @@ fn look_as(
     let constants =
         constants.iter().map(|(name, value)| (*name, (std::slice::from_ref(value), false)));
     object.patch_map_data(constants.collect())?;
-    let features = aya::features();
-    let btf = features.btf().context("this kernel does not support BTF")?;
-    let btf = object.fixup_and_sanitize_btf(btf)?.context("the object has no types (BTF)")?;
+    let is_supported = |feature| aya::sys::is_btf_feature_supported(feature).unwrap_or(false);
+    let btf = object.fixup_and_sanitize_btf(|| Some(is_supported))?;
+    let btf = btf.context("the object has no types (BTF)")?;
     let bytes = btf.to_bytes();
     let types = system::load_types(&bytes).context("the kernel refused the object's types")?;
 
@@ -149,7 +149,7 @@ fn look_as(
     });
     let names: BTreeMap<u32, String> = names.collect();
     object.relocate_calls(&text)?;
-    object.sanitize_functions(features);
+    object.sanitize_functions(|| true);
 
     let granularity = granularity(&release()?)?;
     let programs: BTreeMap<_, _> = object.programs.iter().collect();

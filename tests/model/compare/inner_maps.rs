@@ -41,7 +41,7 @@ impl FlowCache {
     pub(super) fn clear(&mut self) {
         self.seed = self.seed.mix(1);
         let seed = self.seed.value();
-        self.seeds.set(0, Seeds { handshakes: seed, connections: seed }, 0).expect("CACHE_SEEDS");
+        self.seeds.set(0, &Seeds { handshakes: seed, connections: seed }, 0).expect("CACHE_SEEDS");
     }
 }
 
@@ -63,6 +63,6 @@ impl Pool {
         if let Some(table) = table {
             self.chunk.set(id, table, 0).expect("a cell");
         }
-        self.cells.set(id, table.map_or(0, |_| CHUNK_CELLS + id + 1), 0).expect("POOL_CELLS");
+        self.cells.set(id, &table.map_or(0, |_| CHUNK_CELLS + id + 1), 0).expect("POOL_CELLS");
     }
 }

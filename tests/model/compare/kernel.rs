@@ -141,7 +141,6 @@ pub(crate) fn fits_skb(frame: &[u8]) -> bool {
 impl Kernel {
     pub(crate) fn load(object: &[u8], hook: Hook) -> Self {
         let mut loader = EbpfLoader::new();
-        loader.btf(None);
         let frontends = TABLES.len() as u32;
         for (name, size) in [
             ("FRONTEND_LIST", frontends),
@@ -280,16 +279,16 @@ impl Kernel {
             self.vips.remove(&Address::from(*address)).expect("VIPS");
         }
         for (address, vip) in changed(&old.vips, &new.vips) {
-            self.vips.insert(Address::from(*address), vip_of(vip), 0).expect("VIPS");
+            self.vips.insert(&Address::from(*address), &vip_of(vip), 0).expect("VIPS");
         }
         if old.leases != new.leases {
             for index in 0..LEASES {
                 let lease = new.leases.get(index).copied().unwrap_or_default();
-                self.leases.set(index as u32, lease_of(lease), 0).expect("LEASES");
+                self.leases.set(index as u32, &lease_of(lease), 0).expect("LEASES");
             }
         }
         for port in old.frontends.keys() {
-            self.places.set(place(key(port).words()), 0, 0).expect("FRONTEND_IDS");
+            self.places.set(place(key(port).words()), &0, 0).expect("FRONTEND_IDS");
             if !new.frontends.contains_key(port) {
                 self.frontends.remove(&key(port)).expect("FRONTENDS");
             }
@@ -298,46 +297,46 @@ impl Kernel {
             self.source_ranges.remove(&range).expect("SOURCE_RANGES");
         }
         for range in new.frontends.values().filter_map(source_of) {
-            self.source_ranges.insert(&range, 0, 0).expect("SOURCE_RANGES");
+            self.source_ranges.insert(&range, &0, 0).expect("SOURCE_RANGES");
         }
         for (port, frontend) in &new.frontends {
             let (key, frontend) = (key(port), frontend_of(frontend));
             if old.frontends.get(port) != new.frontends.get(port) {
-                self.frontends.insert(key, frontend, 0).expect("FRONTENDS");
+                self.frontends.insert(&key, &frontend, 0).expect("FRONTENDS");
             }
             // Leave some frontends out of the fast lookup, to exercise the hash map.
             if frontend.id % 3 != 0 {
-                self.listed.set(frontend.id, Listed { key, frontend }, 0).expect("FRONTEND_LIST");
-                self.places.set(place(key.words()), frontend.id + 1, 0).expect("FRONTEND_IDS");
+                self.listed.set(frontend.id, &Listed { key, frontend }, 0).expect("FRONTEND_LIST");
+                self.places.set(place(key.words()), &(frontend.id + 1), 0).expect("FRONTEND_IDS");
             }
         }
         for (id, table) in changed(&old.tables, &new.tables) {
             self.write_table(*id, table);
         }
         for id in old.backends.keys().filter(|id| !new.backends.contains_key(id)) {
-            self.backends.set(*id, backend::Backend::default(), 0).expect("BACKENDS");
+            self.backends.set(*id, &backend::Backend::default(), 0).expect("BACKENDS");
         }
         for (id, backend) in changed(&old.backends, &new.backends) {
-            self.backends.set(*id, backend_of(backend), 0).expect("BACKENDS");
+            self.backends.set(*id, &backend_of(backend), 0).expect("BACKENDS");
         }
         for id in old.nodes.keys().filter(|id| !new.nodes.contains_key(id)) {
-            self.nodes.set(*id, Node::default(), 0).expect("NODES");
+            self.nodes.set(*id, &Node::default(), 0).expect("NODES");
         }
         for (id, node) in changed(&old.nodes, &new.nodes) {
-            self.nodes.set(*id, node_of(*id, node), 0).expect("NODES");
+            self.nodes.set(*id, &node_of(*id, node), 0).expect("NODES");
         }
         for mac in old.peers.keys().filter(|mac| !new.peers.contains_key(*mac)) {
             self.peers.remove(&PeerKey::new(*mac)).expect("PEERS");
         }
         for (mac, node) in changed(&old.peers, &new.peers) {
-            self.peers.insert(PeerKey::new(*mac), Peer { node: *node }, 0).expect("PEERS");
+            self.peers.insert(&PeerKey::new(*mac), &Peer { node: *node }, 0).expect("PEERS");
         }
         for address in old.peer_ips.keys().filter(|ip| !new.peer_ips.contains_key(*ip)) {
             self.peer_ips.remove(&Address::from(*address)).expect("PEER_IPS");
         }
         for (address, node) in changed(&old.peer_ips, &new.peer_ips) {
             let peer = Peer { node: *node };
-            self.peer_ips.insert(Address::from(*address), peer, 0).expect("PEER_IPS");
+            self.peer_ips.insert(&Address::from(*address), &peer, 0).expect("PEER_IPS");
         }
         if old.strays != new.strays {
             clear(&mut self.strays4);
@@ -345,8 +344,8 @@ impl Kernel {
             for (tuple, node) in &new.strays {
                 let stray = Stray { node: *node, since: 0 };
                 match tuple_of(tuple) {
-                    Tuples::V4(key) => self.strays4.insert(key, stray, 0).expect("STRAYS4"),
-                    Tuples::V6(key) => self.strays6.insert(key, stray, 0).expect("STRAYS6"),
+                    Tuples::V4(key) => self.strays4.insert(&key, &stray, 0).expect("STRAYS4"),
+                    Tuples::V6(key) => self.strays6.insert(&key, &stray, 0).expect("STRAYS6"),
                 }
             }
         }
@@ -354,7 +353,7 @@ impl Kernel {
             (old, new) if old == new => {}
             (_, Some(mac)) => {
                 let uplink = Uplink { mac: MacAddress::new(mac), pad: [0; 2] };
-                self.uplinks.insert(IFINDEX, uplink, 0).expect("UPLINKS");
+                self.uplinks.insert(&IFINDEX, &uplink, 0).expect("UPLINKS");
             }
             (_, None) => self.uplinks.remove(&IFINDEX).expect("UPLINKS"),
         }
@@ -366,13 +365,13 @@ impl Kernel {
             digest: new.digest,
             ..Settings::default()
         };
-        self.settings.set(0, settings, 0).expect("SETTINGS");
+        self.settings.set(0, &settings, 0).expect("SETTINGS");
         let mut filter = Box::new(Filter::EMPTY);
         new.vips.keys().for_each(|ip| Bit::of_ip(*ip).set(&mut filter));
-        self.filter.set(filter::ADDRESSES, *filter, 0).expect("FILTER");
+        self.filter.set(filter::ADDRESSES, &*filter, 0).expect("FILTER");
         *filter = Filter::EMPTY;
         new.served.iter().for_each(|(ip, port)| Bit::of_ip(*ip).with_port(*port).set(&mut filter));
-        self.filter.set(filter::BACKENDS, *filter, 0).expect("FILTER");
+        self.filter.set(filter::BACKENDS, &*filter, 0).expect("FILTER");
         let is_whole =
             |(ip, vip): &(&IpAddr, &host::Vip)| vip.is_virtual || vip.routed || balances(new, **ip);
         let whole = new.vips.iter().filter(is_whole).map(|(ip, _)| Bit::of_ip(*ip));
@@ -382,7 +381,7 @@ impl Kernel {
         self.served.extend(&new.served);
         let served = self.served.iter().map(|(ip, port)| Bit::of_ip(*ip).with_port(*port));
         whole.chain(probed).chain(served).for_each(|bit| bit.set(&mut filter));
-        self.filter.set(filter::TRANSPORT, *filter, 0).expect("FILTER");
+        self.filter.set(filter::TRANSPORT, &*filter, 0).expect("FILTER");
     }
 
     fn write_table(&mut self, id: u32, table: &host::Table) {
@@ -411,7 +410,7 @@ impl Kernel {
         );
         geometry.write(&mut all, &slots, &locals, &pasts, changed);
         for (index, line) in (0..).zip(all) {
-            self.tables[id as usize].set(index, line, 0).expect("a table");
+            self.tables[id as usize].set(index, &line, 0).expect("a table");
         }
     }
 
@@ -430,12 +429,12 @@ impl Kernel {
         clear(&mut self.half6);
         clear(&mut self.nat4);
         clear(&mut self.nat6);
-        self.nat_ports.set(0, 0, 0).expect("NAT_PORTS");
+        self.nat_ports.set(0, &0, 0).expect("NAT_PORTS");
         for bucket in 0..self.direct_flows.len() {
-            self.direct_flows.set(bucket, [0; 4], 0).expect("DIRECT_FLOWS");
+            self.direct_flows.set(bucket, &[0; 4], 0).expect("DIRECT_FLOWS");
         }
         for kind in 0..KINDS as u32 {
-            self.event_times.set(kind, EventTime { time: 0 }, 0).expect("EVENT_TIMES");
+            self.event_times.set(kind, &EventTime { time: 0 }, 0).expect("EVENT_TIMES");
         }
         while self.events.next().is_some() {}
     }

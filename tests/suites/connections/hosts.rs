@@ -50,7 +50,9 @@ fn handshakes_are_counted(cluster: &mut Cluster) -> Result<()> {
 }
 
 fn one_allow_list_lacks_the_client(lab: &Lab, client: &lab::Client) -> Result<()> {
-    for (node, admitted) in [("n1", "c1"), ("n2", "c1"), ("n3", "x1")] {
+    // The lists could all be intended, were it not for n1, which admits every client and can reply to it.
+    lab.host("n1").shell("ip route add default dev eth0")?;
+    for (node, admitted) in [("n2", "c1"), ("n3", "x1")] {
         let list = format!("10.77.0.11-10.77.0.13, {}", lab.host(admitted).v4());
         set_firewall(
             lab.host(node),
@@ -60,6 +62,7 @@ fn one_allow_list_lacks_the_client(lab: &Lab, client: &lab::Client) -> Result<()
     }
     recovery("a wrong allow list", || client.connect(burst(VIPS[0])))?;
     expect_steps(lab.host("n1"), "web", 0, &["10.77.0.13 of web, so it gets no new connections"])?;
+    lab.host("n1").shell("ip route del default")?;
     lab.nodes().try_for_each(clear_firewall)?;
     expect_steps(
         lab.host("n1"),

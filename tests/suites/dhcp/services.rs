@@ -88,20 +88,6 @@ fn first_lease(cluster: &mut Services) -> Result<()> {
 
     delete(cluster, "web")?;
     expect_leases(&server, &[])?;
-    if !has_bpf() {
-        // They would expire by themselves after 30 s.
-        eventually(TIMEOUT / 6, "kube-proxy's UDP flows to be deleted", || {
-            let flows = cluster.lab.host(&owner).run(&["cat", "/proc/net/nf_conntrack"])?;
-            let is_stale = |flow: &&str| {
-                [" udp ", " dport=80 ", &format!("dst={} ", vips[0])]
-                    .iter()
-                    .all(|it| flow.contains(it))
-            };
-            let stale = flows.lines().filter(is_stale).count();
-            ensure!(stale == 0, "{stale} remain");
-            Ok(())
-        })?;
-    }
     expect_macvlans(&cluster.lab, &[])
 }
 

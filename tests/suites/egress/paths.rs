@@ -29,7 +29,8 @@ fn secured_ports_get_a_tunnel_or_an_event() -> Result<()> {
     NODES.iter().try_for_each(|node| secure_port(&lab, node, &vips))?;
     let _server = Server::on_port(lab.host("c1"), PORT)?;
     Services::start_in(lab, &[("vip_xdpmode", "native")])?.explain(|cluster| {
-        serve(cluster, "app", vips, "Local")?;
+        // With policy Local, the address would follow the Pod.
+        serve(cluster, "app", vips, "Cluster")?;
         let [_, node, _] = by_role(cluster, vips[0])?;
         let pod = run_pod(cluster, node, "app")?;
         for vip in vips {
@@ -39,7 +40,10 @@ fn secured_ports_get_a_tunnel_or_an_event() -> Result<()> {
         }
         secure_port(&cluster.lab, node, &[])?;
         cluster.expect_event("app", "EgressFailed", "allow the VIP as source address")?;
-        pod.expect_source(server(cluster, vips[0]), cluster.lab.host(node).v4().into()).map(drop)
+        let attempt =
+            lab::Attempt::to(&pod, server(cluster, vips[0]), std::time::Duration::from_secs(1))?;
+        ensure!(attempt == lab::Attempt::Silence, "an untranslated connection: {attempt:?}");
+        Ok(())
     })
 }
 

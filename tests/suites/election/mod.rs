@@ -7,6 +7,7 @@ pub(crate) mod etcd;
 pub(crate) mod fence;
 pub(crate) mod lease;
 pub(crate) mod members;
+mod mixed;
 pub(crate) mod ownership;
 pub(crate) mod quorum;
 pub(crate) mod silent_server;

@@ -1,4 +1,4 @@
-//! Owners that record no claims: Go kube-vip and earlier releases.
+//! Owners that record no claims: Go kube-vip.
 
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -61,12 +61,6 @@ fn upgrade_with_mode_change(old: &Path) -> Result<()> {
         }
         Ok(())
     })
-}
-
-#[test]
-#[ignore = "needs the path of an agent that predates the address registry in KUBE_VIP_RELEASED"]
-fn an_upgrade_may_change_the_mode() -> Result<()> {
-    upgrade_with_mode_change(&path("KUBE_VIP_RELEASED")?)
 }
 
 #[test]

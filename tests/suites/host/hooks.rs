@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -14,8 +13,6 @@ use lab::{
     Host, Lab, Launch, Mac, Server, Services, Setup, TIMEOUT, Topology, Transport, VIPS,
     arp_request, backends, eventually, owner, web,
 };
-
-use crate::lifecycle::takeover::web_with_pooled_table;
 
 /// Repeats `step` in another thread for as long as `test` runs.
 fn repeating(
@@ -60,10 +57,6 @@ fn transfer(client: &Host, target: SocketAddr, bytes: u64) -> Result<()> {
     let result = Connection::open(client, target)
         .and_then(|mut it| it.upload(bytes).and_then(|()| it.download(bytes)));
     result.with_context(|| format!("from {} to {target}", client.name()))
-}
-
-fn released_program() -> Result<PathBuf> {
-    Ok(std::env::var_os("KUBE_VIP_RELEASED").context("KUBE_VIP_RELEASED is not set")?.into())
 }
 
 fn wait_for_hook(agent: &mut Agent, hook: &str, reason: &str) -> Result<()> {
@@ -183,99 +176,6 @@ fn hooks_interoperate_and_change_without_losing_a_connection() -> Result<()> {
             }
             Ok(())
         })
-    })
-}
-
-#[test]
-#[ignore = "needs the path of an agent that predates the TC hook in KUBE_VIP_RELEASED"]
-fn connections_survive_an_upgrade_from_generic_xdp_and_a_downgrade() -> Result<()> {
-    let released = released_program()?;
-    let current = lab::program()?;
-    let lab = Lab::native(2, 1)?;
-    let balancers = web(&lab);
-    let setup = Setup {
-        adapt: |config| config.xdp_mode = "auto",
-        launch: Launch::default().program(&released),
-        hosts: None,
-    };
-    let replace = |cluster: &mut Cluster, program: &Path, xdp_mode, hook| {
-        for name in ["n2", "n1"] {
-            let config =
-                Config { xdp_mode, ..Config::of(&cluster.lab, cluster.host(name), &balancers) };
-            let agent = cluster.agents.on(name);
-            agent.process().kill()?;
-            agent.replace_program(program);
-            agent.rewrite(&config)?;
-            agent.restart()?;
-            wait_for_hook(agent, hook, "")?;
-            expect_served(cluster)?;
-        }
-        anyhow::Ok(())
-    };
-    Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
-        repeating(open_connections(cluster)?, || {
-            replace(cluster, &current, "auto", "tc")?;
-            replace(cluster, &current, "generic", "generic")?;
-            replace(cluster, &released, "auto", "generic")?;
-            replace(cluster, &current, "auto", "tc")
-        })?;
-        // Straight from TC, connections may end, but no program stays behind.
-        replace(cluster, &released, "auto", "generic")?;
-        ensure!(
-            cluster.agents.on("n1").stop()?.success()
-                && !cluster.host("n1").has_balancer("eth0")?
-        );
-        Ok(())
-    })
-}
-
-#[test]
-#[ignore = "needs the path of an agent that predates the table pool in KUBE_VIP_RELEASED"]
-fn connections_survive_an_upgrade_that_pools_their_tables() -> Result<()> {
-    let released = released_program()?;
-    let lab = Lab::native(2, 1)?;
-    let balancers = web_with_pooled_table(&lab);
-    let adapt = |config: &mut Config| config.extra = "tableSize: 953\n".to_owned();
-    let setup = Setup { adapt, launch: Launch::default().program(&released), hosts: None };
-    Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
-        repeating(open_connections(cluster)?, || {
-            // More records than a new flow table holds.
-            cluster.client.connect(Burst::new((VIPS[0], 80), 12_000))?.expect_all(12_000)?;
-            for agent in cluster.agents.all() {
-                agent.replace_program(&lab::program()?);
-                agent.restart()?;
-                agent.wait_for(&balancers)?;
-                let tables = agent.host().shell("ls /sys/fs/bpf/kube-vip/default/v1/tables")?;
-                ensure!(tables.contains("pool-0") && !tables.contains("257"), "{tables}");
-            }
-            expect_served(cluster)
-        })
-    })
-}
-
-#[test]
-#[ignore = "needs the path of an agent that predates the table pool in KUBE_VIP_RELEASED"]
-fn connections_survive_a_downgrade_with_small_tables() -> Result<()> {
-    let lab = Lab::native(2, 1)?;
-    let balancers = web(&lab);
-    let adapt = |config: &mut Config| config.extra = "tableSize: 953\n".to_owned();
-    Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?.explain(|cluster| {
-        let mut echo = open_connections(cluster)?;
-        // A lost packet can stall the echoes for the rest of the switchover, and so hide resets.
-        let client = cluster.host("c1").clone();
-        let retransmissions = || client.shell("nstat -asz TcpRetransSegs");
-        let before = retransmissions()?;
-        for program in [released_program()?, lab::program()?] {
-            for agent in cluster.agents.all() {
-                agent.replace_program(&program);
-                repeating(&mut echo, || {
-                    agent.restart().and_then(|()| agent.wait_for(&balancers)).map(drop)
-                })
-                .with_context(|| format!("{} to {}", agent.host().name(), program.display()))?;
-            }
-            ensure!(retransmissions()? == before, "packets were lost");
-        }
-        expect_served(cluster)
     })
 }
 

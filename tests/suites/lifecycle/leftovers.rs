@@ -365,9 +365,9 @@ fn a_new_address_is_reached_while_only_some_hosts_have_it() -> Result<()> {
 fn files_and_privileges_are_restricted_regardless_of_leftovers() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
-    // Create an earlier version's files and another user's directory. The lab's bpffs is world-writable.
+    // Create a kubelet's directory and another user's directory. The lab's bpffs is world-writable.
     node.shell(
-        "mkdir -m 755 /run/kube-vip; umask 022; echo default 1 >/run/kube-vip/default.lock; \
+        "mkdir -m 755 /run/kube-vip; \
          setpriv --reuid 65534 --clear-groups mkdir -p /sys/fs/bpf/kube-vip/default",
     )?;
     let mut agent = Agent::start(node, &Config::of(&lab, node, &web(&lab)))?;

@@ -208,7 +208,7 @@ fn an_agent_that_keeps_its_data_plane_is_restarted_and_nothing_breaks() -> Resul
 }
 
 /// [`web`] after so many lower ports that, with 953 slots, its IPv6 table is pooled.
-pub(crate) fn web_with_pooled_table(lab: &Lab) -> Vec<Balancer> {
+fn web_with_pooled_table(lab: &Lab) -> Vec<Balancer> {
     let ports =
         (1..=64).flat_map(|port| [("t", Transport::Tcp, port), ("u", Transport::Udp, port)]);
     let others = ports.map(|(prefix, transport, port)| {

@@ -224,42 +224,6 @@ fn the_argo_cd_hook_cleans_up_only_after_the_deletion() -> Result<()> {
     })
 }
 
-#[test]
-fn the_init_container_of_an_earlier_uninstall_is_reported_with_its_repair() -> Result<()> {
-    Site::test("x1", |site| {
-        let chart = format!("{CHART} --set nodeSelector.role=none");
-        site.shell.types(&format!("helm install {chart}"))?;
-        let path = format!("{DAEMON_SETS}/kube-vip");
-        let healthy = site.cluster.admin.get(&path)?["spec"].take();
-
-        let profile = "container.apparmor.security.beta.kubernetes.io/cleanup";
-        let damage = json!({ "spec": {
-            "template": {
-                "metadata": { "annotations": { profile: "unconfined" } },
-                "spec": { "initContainers": [{ "name": "cleanup", "image": "a", "args": ["cleanup"] }] },
-            },
-            "updateStrategy": { "rollingUpdate": { "maxUnavailable": "100%" } },
-        } });
-        site.cluster.admin.merge(&path, &damage)?;
-
-        let heading = "## Repair a DaemonSet with the init container `cleanup`";
-        let guide = lab::commands("docs/guides/upgrade.md", heading)?.concat();
-        let mut repairs = vec![guide.replace("kube-vip-services", "kube-vip")];
-        let refusal = site.shell.types(&format!("! helm upgrade {chart} 2>&1"))?;
-        for message in [refusal, site.uninstall("kube-vip-other", 0)?] {
-            let remedy = message.lines().find_map(|line| line.split_once("; run: "));
-            repairs.push(remedy.with_context(|| message.clone())?.1.to_owned());
-        }
-
-        for repair in repairs {
-            site.cluster.admin.merge(&path, &damage)?;
-            site.shell.types(&repair)?;
-            ensure!(site.cluster.admin.get(&path)?["spec"] == healthy, "{repair}");
-        }
-        site.shell.types(&format!("helm upgrade {chart}")).map(drop)
-    })
-}
-
 fn expect_text(output: &str, text: &str) -> Result<()> {
     ensure!(output.contains(text), "no {text:?} in:\n{output}");
     Ok(())

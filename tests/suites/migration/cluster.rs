@@ -119,7 +119,12 @@ impl Cluster {
             ))
         };
         admin.apply(&print("rbac")?)?;
-        let mut launch = container(&print("daemonset")?, host, server, admin)?.program(&binary);
+        let manifest = print("daemonset")?;
+        let daemon_set = match manifest.split_once("\n---\n") {
+            Some((secret, daemon_set)) => admin.apply(secret).map(|()| daemon_set)?,
+            None => &manifest,
+        };
+        let mut launch = container(daemon_set, host, server, admin)?.program(&binary);
         let home = host.directory().display().to_string();
         launch = launch.environment("HOME", &home);
         launch = match variant {

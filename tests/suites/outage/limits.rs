@@ -1,7 +1,5 @@
 //! Where the link cannot decide, or an agent does not take part, a weaker rule applies and is reported.
 
-use std::path::PathBuf;
-
 use anyhow::{Context as _, Result, ensure};
 use lab::{Services, eventually, responders, who_has};
 
@@ -59,7 +57,7 @@ fn one_strict_agent_restores_the_strict_rule() -> Result<()> {
             .context("no other node")?;
         cluster.agent(&other).restart_with("vip_strictlease", "true")?;
         ensure!(settle(cluster, "strict")? == owner, "the address has moved");
-        expect_reason(cluster, &owner, &format!("the agent on {other} is an older release"))?;
+        expect_reason(cluster, &owner, &format!("the agent on {other} has vip_strictlease"))?;
         expect_strict_rule(cluster)?;
         cluster.agent(&owner).restart_with("vip_strictlease", "true")?;
         settle(cluster, "strict")?;
@@ -167,46 +165,6 @@ fn one_node_answers_after_an_owner_returns_without_its_agent() -> Result<()> {
             cluster.owner_other_than(web()[0], &old).map(drop)
         })?;
         expect_survivors(cluster, &mut open, "")
-    })
-}
-
-#[test]
-#[ignore = "needs the agent of f63a97b in KUBE_VIP_RELEASED"]
-fn upgrade_and_downgrade_keep_connections() -> Result<()> {
-    let released =
-        PathBuf::from(std::env::var_os("KUBE_VIP_RELEASED").context("set KUBE_VIP_RELEASED")?);
-    start(lab(3)?, &[])?.explain(|cluster| {
-        settle(cluster, "link")?;
-        let mut open = hold_connections(cluster)?;
-        for program in [&released, &lab::program()?, &released] {
-            // The owner goes last, so that it hands over to the other release.
-            let (mut nodes, owner) = (cluster.node_names(), cluster.lab.owner_of(web()[0])?);
-            nodes.sort_by_key(|node| *node == owner);
-            for (step, node) in nodes.iter().enumerate() {
-                briefly(cluster, &format!("{} on {node}", program.display()), |cluster| {
-                    let agent = cluster.agent(node);
-                    ensure!(agent.stop()?.success(), "the agent exited with an error");
-                    agent.replace_program(program);
-                    agent.restart()?;
-                    agent.wait_ready()?;
-                    web().into_iter().try_for_each(|address| cluster.expect_all_pods(address))
-                })?;
-                expect_survivors(cluster, &mut open, "")?;
-                if step == 0 && *program == released {
-                    // The older standby takes an expired Lease without asking.
-                    cluster.expect_rule(&[&owner], "strict")?;
-                    cluster.unanswered(web()[0], |cluster| {
-                        cluster.lab.partition(&[&owner], &[API])?;
-                        cluster.owner_other_than(web()[0], &owner)?;
-                        std::thread::sleep(LIMIT);
-                        cluster.lab.heal()
-                    })?;
-                    cluster.agent(&owner).wait_ready()?;
-                    open = hold_connections(cluster)?;
-                }
-            }
-        }
-        Ok(())
     })
 }
 

@@ -19,17 +19,17 @@ use serde_json::json;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-fn on_one_link() -> Result<Lab> {
+pub(crate) fn on_one_link() -> Result<Lab> {
     Lab::new(&Topology::bridge(3, 1)?.and("x1")?)
 }
 
-fn without_agents(lab: Lab) -> Result<Services> {
+pub(crate) fn without_agents(lab: Lab) -> Result<Services> {
     lab.pod_network()?;
     Services::without_agents(lab)
 }
 
 /// Runs an installation command, and starts its DaemonSet on all nodes.
-fn install(cluster: &mut Services, command: &str) -> Result<()> {
+pub(crate) fn install(cluster: &mut Services, command: &str) -> Result<()> {
     Reader::administrator(cluster.server.host(), &cluster.server)?.types(command)?;
     let mut agents =
         cluster.admin.get("/apis/apps/v1/namespaces/kube-system/daemonsets")?["items"][0].take();

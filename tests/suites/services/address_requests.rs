@@ -24,7 +24,7 @@ fn out_of_pools(cluster: &mut Services) -> Result<()> {
         let path = format!("/api/v1/namespaces/default/services/{name}");
         cluster.admin.merge(&path, &json!({ "spec": spec }))
     };
-    set_pools(cluster, "10.77.0.120-10.77.0.120,fd77::120-fd77::120")?;
+    set_pools(cluster, "10.77.0.120-10.77.0.120,10.77.0.130-10.77.0.130,fd77::120-fd77::120")?;
     cluster.serve_with("moved", "web", WITHOUT_PODS, "ipFamilyPolicy: SingleStack")?;
     cluster.expect_ingress("moved", &["10.77.0.120"])?;
     change("moved", json!({"loadBalancerIP": "10.77.0.130"}))?;
@@ -44,6 +44,7 @@ fn out_of_pools(cluster: &mut Services) -> Result<()> {
 const WITHOUT_PODS: &str = "annotations: {kube-vip.io/allow-reconcile-without-endpoints: 'true'}";
 
 fn annotations(cluster: &mut Services) -> Result<()> {
+    set_pools(cluster, "10.77.0.171-10.77.0.179,fd77::171-fd77::179")?;
     cluster.run_pod("n1", "web")?;
     let at = |address: &str, more: &str| {
         format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}, {more}}}")

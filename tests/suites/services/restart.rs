@@ -17,9 +17,14 @@ pub(crate) const LONG_OUTAGE: Duration = Duration::from_secs(8);
 fn an_agent_restarts_during_an_api_outage() -> Result<()> {
     Services::start(&[])?.cases(&[
         ("a non-owner serves its Pod", non_owner_serves_its_pod),
-        ("damaged state", damaged_state_is_ignored),
         ("removal", state_is_removed_with_the_data_plane),
     ])
+}
+
+/// In a cluster of its own, because the EndpointSlice controller can lag for minutes after an API outage.
+#[test]
+fn an_agent_waits_for_the_api_server_if_its_state_is_damaged() -> Result<()> {
+    Services::start(&[])?.explain(damaged_state_is_ignored)
 }
 
 /// Stops the API server, restarts a non-owner's agent after SIGKILL and after SIGTERM, and starts the server again.

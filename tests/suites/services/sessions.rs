@@ -79,7 +79,6 @@ fn a_downgrade_and_an_upgrade_keep_sessions_and_connections() -> Result<()> {
                 cluster.agent(node).wait_ready()?;
                 expect_pods(cluster, &targets, &pods)?;
 
-                // New UDP flows are spread unevenly, because an earlier release keeps those that visit it.
                 cluster.client.send(Burst::new(targets[0], 300))?.expect_all(300)?;
 
                 sessions.expect_kept()?;

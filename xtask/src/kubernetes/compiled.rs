@@ -30,10 +30,6 @@ pub(super) const ETCD: Build =
 /// A leader election candidate that uses client-go.
 pub(super) const CANDIDATE: Build = Build { name: "candidate", module: "", package: "./candidate" };
 
-/// Helm, pinned to Kubernetes' library versions where possible to reuse the build cache.
-pub(super) const HELM: Build =
-    Build { name: "helm", module: "helm", package: "helm.sh/helm/v3/cmd/helm" };
-
 /// kubeadm of the oldest release that is supported.
 pub(super) const EARLIER: Build =
     Build { name: "kubeadm-earlier", module: "earlier", package: "k8s.io/kubernetes/cmd/kubeadm" };

@@ -1,21 +1,19 @@
-//! Provides Kubernetes binaries for the tests, as symlinks in `target/kubernetes`.
+//! Provides Kubernetes binaries for the tests, as symlinks in `target/kubernetes`. Those in `PATH` are never
+//! used, because results would depend on their versions.
 
 mod compiled;
+mod helm;
 mod packaged;
 
-use std::env;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use self::compiled::{CANDIDATE, EARLIER, HELM, KUBERNETES};
+use self::compiled::{CANDIDATE, EARLIER, KUBERNETES};
 use crate::paths;
 use crate::progress::note;
-
-/// Environment variable for a directory with etcd and kube-apiserver, as used by envtest.
-const ASSETS: &str = "KUBEBUILDER_ASSETS";
 
 /// Binaries for tests without nodes. Any release will do.
 const CONTROL_PLANE: [&str; 5] =
@@ -49,7 +47,7 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// Provides the control plane binaries, preferring those in `KUBEBUILDER_ASSETS` or `PATH`.
+    /// Provides the control plane binaries.
     pub(crate) fn ensure(release: Release) -> Result<Self> {
         let links = paths::target().join("kubernetes");
         fs::create_dir_all(&links)
@@ -57,7 +55,7 @@ impl Programs {
         let packaged = if release == Release::Quickest { packaged::directory()? } else { None };
         let programs = Self { links, packaged };
         for name in CONTROL_PLANE {
-            programs.link(&provided(name).map_or_else(|| programs.own(name), Ok)?, name)?;
+            programs.link(&programs.own(name)?, name)?;
         }
         programs.link(&CANDIDATE.program()?, CANDIDATE.name)?;
         let server = fs::read_link(programs.links.join("kube-apiserver"))?;
@@ -71,12 +69,11 @@ impl Programs {
     }
 
     pub(crate) fn add_helm(&self) -> Result<()> {
-        let packaged = || Some(self.packaged.as_ref()?.join(HELM.name));
-        let program = provided(HELM.name).or_else(packaged).map_or_else(|| HELM.program(), Ok)?;
-        self.link(&program, HELM.name)
+        helm::RELEASES
+            .iter()
+            .try_for_each(|(name, version)| self.link(&helm::program(version)?, name))
     }
 
-    /// Adds kubeadm, ignoring any in `PATH`: all cluster components must be of one release.
     pub(crate) fn add_kubeadm(&self) -> Result<()> {
         self.link(&self.own("kubeadm")?, "kubeadm")
     }
@@ -90,10 +87,8 @@ impl Programs {
     pub(crate) fn add_earlier_api_server(&self) -> Result<()> {
         const NAME: &str = "kube-apiserver-1.29";
 
-        let Some(program) = provided(NAME).or_else(packaged::earlier_api_server) else {
-            note(&format!(
-                "manifests are not tested on Kubernetes 1.29; install micromamba, or put {NAME} in PATH"
-            ));
+        let Some(program) = packaged::earlier_api_server() else {
+            note("manifests are not tested on Kubernetes 1.29, which needs micromamba");
             return Ok(());
         };
         self.link(&program, NAME)
@@ -111,10 +106,4 @@ impl Programs {
         let _ = fs::remove_file(&at);
         symlink(&program, &at).with_context(|| format!("failed to link {}", at.display()))
     }
-}
-
-fn provided(name: &str) -> Option<PathBuf> {
-    let assets = env::var_os(ASSETS).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let asset = assets.map(|directory| directory.join(name)).filter(|path| path.is_file());
-    asset.or_else(|| paths::find_program(name))
 }

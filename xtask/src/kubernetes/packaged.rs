@@ -6,18 +6,14 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 
 use super::RELEASE;
-use super::compiled::{ETCD, HELM};
+use super::compiled::ETCD;
 use crate::fingerprint::Fingerprint;
 use crate::progress::note;
 use crate::{conda, paths, store};
 
 /// Excludes etcd, whose conda-forge version is too old.
-const PACKAGES: [&str; 4] = [
-    "kubernetes-client=1.34.3",
-    "kubernetes-node=1.34.3",
-    "kubernetes-server=1.34.3",
-    "kubernetes-helm=3.19.0",
-];
+const PACKAGES: [&str; 3] =
+    ["kubernetes-client=1.34.3", "kubernetes-node=1.34.3", "kubernetes-server=1.34.3"];
 
 /// The last release without `appArmorProfile`.
 const EARLIER_SERVER: &str = "kubernetes-server=1.29.4";
@@ -42,7 +38,7 @@ pub(super) fn earlier_api_server() -> Option<PathBuf> {
     }
 }
 
-/// The directory with Kubernetes and Helm binaries; `None` if they cannot be fetched.
+/// The directory with Kubernetes binaries; `None` if they cannot be fetched.
 pub(super) fn directory() -> Result<Option<PathBuf>> {
     let Some(micromamba) = paths::find_program("micromamba") else { return Ok(None) };
     let etcd = ETCD.program()?;
@@ -50,7 +46,7 @@ pub(super) fn directory() -> Result<Option<PathBuf>> {
     inputs.value("packages", &PACKAGES.join(" "));
     inputs.value("etcd", &etcd.display().to_string());
     let kept = store::once("packages", &inputs, |made| {
-        let programs = RELEASE.into_iter().filter(|name| *name != ETCD.name).chain([HELM.name]);
+        let programs = RELEASE.into_iter().filter(|name| *name != ETCD.name);
         conda::fetch(&micromamba, &PACKAGES, programs, made)?;
         fs::hard_link(&etcd, made.join(ETCD.name)).context("failed to link etcd")
     });

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::statement::Statement;
-use crate::file::render;
 use crate::text::yaml::{Entry, Node, Value};
 
 /// A YAML map.
@@ -93,9 +92,7 @@ impl Map {
 
     /// The content, for comparing maps from different statements.
     pub(super) fn rendered(&self) -> String {
-        let mut text = String::new();
-        render::write_map(&mut text, &self.entries, 0);
-        text
+        crate::manifest::to_yaml(&[Value::Map(self.entries.clone())])
     }
 
     pub(super) fn into_node(self) -> Node {

@@ -243,12 +243,12 @@ fn directives_are_converted_to_config_keys() {
         (
             "tcp-request inspect-delay 5s\ntcp-request content accept if TRUE",
             "slowstart 1m",
-            "slowStart: \"60s\"",
+            "slowStart: 60s",
         ),
         (
             "timeout check 9s",
             "downinter 5s fastinter 500",
-            "downPeriod: \"5s\" fastPeriod: \"500ms\" timeout: \"9s\"",
+            "downPeriod: 5s fastPeriod: 500ms timeout: 9s",
         ),
         ("option httpchk\noption ssl-hello-chk", "", "type: tls-hello"),
         ("option mysql-check user probe post-41", "", "type: mysql user: probe"),
@@ -257,7 +257,7 @@ fn directives_are_converted_to_config_keys() {
         (
             "option httpchk\nhttp-check expect ! rstatus ^5",
             "",
-            "method: OPTIONS path: \"/\" status: \"100-499\"",
+            "method: OPTIONS path: / status: 100-499",
         ),
         (r"option httpchk GET / HTTP/1.1\r\nHost:\ www", "", "host: www"),
     ] {
@@ -271,7 +271,7 @@ fn directives_are_converted_to_config_keys() {
     let strict = "global_defs { vrrp_strict }\n".to_owned()
         + &KEEPALIVED.replace("nopreempt", "unicast_src_ip 10.0.0.1/24");
     let yaml = run(&[("k", &strict)]).unwrap().yaml;
-    assert!(yaml.contains("source: 10.0.0.1\n") && !yaml.contains("password"), "{yaml}");
+    assert!(yaml.contains("source: \"10.0.0.1\"\n") && !yaml.contains("password"), "{yaml}");
 }
 
 #[test]

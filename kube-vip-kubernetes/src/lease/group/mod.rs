@@ -673,7 +673,7 @@ impl Group {
         if self.members.strict_reason.is_none()
             && self.lease_states.values().any(|lease_state| lease_state.has_foreign_holder)
         {
-            let reason = "a Lease is held by Go kube-vip, an older release or an agent that cannot annotate its Node; \
+            let reason = "a Lease is held by Go kube-vip or an agent that cannot annotate its Node; \
                           upgrade it, or let it patch Nodes";
             return Rule::Strict(reason.to_owned());
         }

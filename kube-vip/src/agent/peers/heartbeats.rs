@@ -7,7 +7,7 @@ use crate::agent::sources::Sources;
 use crate::plan::{self, Pace};
 use crate::view::View;
 
-/// Marks a dead node's address among the backends that an owner reports as excluded. Older agents ignore it.
+/// Marks a dead node's address among the backends that an owner reports as excluded.
 const HINT_PREFIX: &str = "down://";
 
 /// The list must fit into one message.

@@ -4,7 +4,7 @@
 //! does a port with session affinity that has only gained Pods there, because its clients would lose theirs.
 //!
 //! An agent confirms the changes that it has applied with a digest of its endpoints. If that matches none of this
-//! host's, or it is an earlier release, a change counts as applied once the agent has outlived it.
+//! host's, a change counts as applied once the agent has outlived it.
 //!
 //! A peer that returns from a silence would get slots back whose connections began elsewhere. It cannot look for them
 //! on hosts that joined a port after its agent stopped, so such ports count as changed too.
@@ -24,7 +24,7 @@ use crate::view::{LostSessions, OutdatedPorts, Probes, View};
 /// Peers are given up after 30 s. By then the plan must know even of those that have missed nothing.
 const LONG_ABSENCE: Duration = Duration::from_secs(25);
 
-/// The time that a returning agent has to confirm its first plan. An earlier release never does.
+/// The time that a returning agent has to confirm its first plan.
 const START_TIME: Duration = Duration::from_secs(5);
 
 /// By address, the digest of a peer's endpoints that its agent has last sent.

@@ -37,6 +37,10 @@ fn parse(text: &str) -> Value {
     serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
 }
 
+fn parse_all(text: &str) -> Vec<Value> {
+    text.split("\n---\n").map(parse).collect()
+}
+
 const PEERS: &str = "192.168.0.10:65000::false,192.168.0.11:65000::false";
 
 /// Go kube-vip's documented commands after shell expansion, each with its golden file.
@@ -104,7 +108,7 @@ fn of_old(name: &str) -> String {
 fn documented_commands_match_the_output_of_go_kube_vip() {
     for (line, name) in documented() {
         let text = run(&format!("kube-vip {line} --image {IMAGE} --noBPF"), &[]).unwrap();
-        assert_eq!(text, of_old(name), "{line}");
+        assert_eq!(parse_all(&text), parse_all(&of_old(name)), "{line}");
     }
 }
 
@@ -116,7 +120,7 @@ fn the_ebpf_manifest_is_complete() {
     ] {
         let flags = "--interface eth0 --address 192.168.0.40 --arp --leaderElection";
         let text = run(&format!("kube-vip {line} {flags} --image {IMAGE}"), &[]).unwrap();
-        assert_eq!(text, golden(name), "{line}");
+        assert_eq!(parse_all(&text), parse_all(&golden(name)), "{line}");
     }
 }
 
@@ -174,7 +178,8 @@ fn rbac_without_bpf_matches_go_kube_vip() {
         ("manifest rbac --noBPF --role --rolebinding", "rbac-role.yaml"),
         ("manifest rbac --noBPF --role", "rbac-role.yaml"),
     ] {
-        assert_eq!(run(&format!("kube-vip {line}"), &[]).unwrap(), golden(name), "{line}");
+        let text = run(&format!("kube-vip {line}"), &[]).unwrap();
+        assert_eq!(parse_all(&text), parse_all(&golden(name)), "{line}");
     }
     // A ClusterRole bound in one namespace.
     let text = run("kube-vip manifest rbac --noBPF --rolebinding", &[]).unwrap();

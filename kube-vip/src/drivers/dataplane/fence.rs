@@ -657,7 +657,7 @@ impl Leases {
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
         match self {
             Self::Map { array, .. } => {
-                array.set(index, lease, 0).map_err(|error| lease_error(index, error))
+                array.set(index, &lease, 0).map_err(|error| lease_error(index, error))
             }
             // A valid lease is only queued, so that many share a transaction; the driver waits for all of them
             // afterwards.

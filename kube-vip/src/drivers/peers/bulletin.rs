@@ -7,15 +7,11 @@ use kube_vip_quorum::cluster::NodeId;
 use kube_vip_quorum::messaging::Messenger;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
 
 use super::Peers;
-use super::message::{Message, Outcome, Response};
+use super::message::Message;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
-
-/// An older agent logs each message that it does not know.
-const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(30);
 
 /// One message from each possible peer.
 pub(super) const QUEUE_LEN: usize = 256;
@@ -65,8 +61,6 @@ impl Bulletin {
 }
 
 /// Sends each new broadcast message in `latest` to the peer `node`.
-///
-/// It pauses if the peer does not support these messages, because an older agent logs each one that it does not know.
 async fn send_to(
     node: NodeId,
     messenger: watch::Receiver<Option<Messenger>>,
@@ -77,13 +71,6 @@ async fn send_to(
         // repeated.
         let Some(messenger) = messenger.borrow().clone() else { continue };
         let message = latest.borrow_and_update().clone();
-        let response = messenger.send(node, message, TIMEOUT).await.unwrap_or_default();
-        // Do not hold on to the transport during the pause below.
-        drop(messenger);
-
-        let outcome = Response::decode(&response).map(|response| response.outcome);
-        if outcome == Some(Outcome::Unsupported) {
-            sleep(UNSUPPORTED_PAUSE).await;
-        }
+        let _ = messenger.send(node, message, TIMEOUT).await;
     }
 }

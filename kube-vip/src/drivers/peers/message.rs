@@ -157,11 +157,6 @@ pub(super) enum MessageError {
 }
 
 impl Message {
-    /// Whether replication can go on if the peer runs an older version that does not support this kind of message.
-    pub(super) fn is_optional(&self) -> bool {
-        matches!(self, Self::RelayedLocations { .. } | Self::AskWhichEnded(_) | Self::Ended(_))
-    }
-
     /// Serialises the message: a version byte, a byte for its kind, and then its records.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![VERSION];

@@ -40,8 +40,6 @@ struct State {
     /// This host's connections that have ended, in answer to the peer's question.
     ended: Vec<Flow>,
     affinities: Vec<Session>,
-    /// The peer's version does not support session affinity records.
-    is_affinity_unsupported: bool,
     excluded_backends: Option<BTreeSet<String>>,
     pending_scan: Option<NatScan>,
     is_scanning: bool,
@@ -229,21 +227,14 @@ impl Outbox {
         self.work_queued.notify_one();
     }
 
-    /// Queues session affinity entries, unless the peer is unreachable or its version does not support them.
+    /// Queues session affinity entries, unless the peer is unreachable.
     pub(super) fn queue_affinities(&self, sessions: &[Session]) {
         let mut state = self.state.lock();
-        if state.is_reachable && !state.is_affinity_unsupported {
+        if state.is_reachable {
             state.affinities.extend(sessions);
             drop(state);
             self.work_queued.notify_one();
         }
-    }
-
-    /// Stops sending session affinity entries, which the peer does not support.
-    pub(super) fn disable_sessions(&self) {
-        let mut state = self.state.lock();
-        state.affinities.clear();
-        state.is_affinity_unsupported = true;
     }
 
     /// Queues the list of backends that this host excludes as the owner.
@@ -332,8 +323,6 @@ impl Outbox {
         let has_restarted = state.incarnation != Some(incarnation);
         state.incarnation = Some(incarnation);
         if has_restarted {
-            // The new agent may be of a version that supports session affinity.
-            state.is_affinity_unsupported = false;
             // Forget which UDP sessions were sent, so that they are all sent again.
             state.udp_locations = UdpReports::default();
             state.relayed_locations.clear();
@@ -356,7 +345,6 @@ impl Outbox {
 
         state.is_reachable = false;
         state.incarnation = None;
-        state.is_affinity_unsupported = false;
     }
 
     /// Whether any report is queued that tells the peer on which host a connection or UDP session lives.

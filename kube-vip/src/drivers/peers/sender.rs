@@ -315,7 +315,7 @@ impl PeerSender {
 
         let messenger = self.shared.messenger().ok_or(RETRY_DELAY)?;
         match messenger.send(self.node, message.encode(), RPC_TIMEOUT).await {
-            Ok(response) => self.handle_response(&message, &response, counts),
+            Ok(response) => self.handle_response(&response, counts),
             Err(error) => {
                 let peer = messenger.hosts().get(&self.node).cloned();
                 tracing::debug!(peer, %error, "failed to send a replication message");
@@ -324,14 +324,9 @@ impl PeerSender {
         }
     }
 
-    /// Acts on the peer's `response` to `message`, which had `counts` records. An error holds the delay before
+    /// Acts on the peer's `response` to a message that had `counts` records. An error holds the delay before
     /// replication starts over with a full sync.
-    fn handle_response(
-        &self,
-        message: &Message,
-        response: &[u8],
-        counts: RecordCounts,
-    ) -> Result<(), Duration> {
+    fn handle_response(&self, response: &[u8], counts: RecordCounts) -> Result<(), Duration> {
         // The peer may run an incompatible version, for example during a rolling upgrade.
         let response = Response::decode(response).ok_or(INCOMPATIBLE_RETRY_DELAY)?;
 
@@ -348,13 +343,6 @@ impl PeerSender {
                 Ok(())
             }
             Outcome::RetryLater => Err(RETRY_DELAY),
-
-            // Replication can go on with an older peer that lacks session affinity or an optional kind of message.
-            Outcome::Unsupported if matches!(message, Message::Sessions(_)) => {
-                self.outbox.disable_sessions();
-                Ok(())
-            }
-            Outcome::Unsupported if message.is_optional() => Ok(()),
             Outcome::Unsupported => Err(INCOMPATIBLE_RETRY_DELAY),
         }
     }

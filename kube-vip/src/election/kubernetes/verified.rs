@@ -28,7 +28,7 @@ impl Verified {
 
     /// Marks the addresses that the main Lease lists as having passed conflict detection.
     ///
-    /// Go kube-vip and older releases keep no such list. If one of them is the holder, every address is marked, because
+    /// Go kube-vip keeps no such list. If it is the holder, every address is marked, because
     /// a probe would mistake that holder for a conflicting host.
     pub(super) fn observe(&self, lease: &Snapshot) {
         self.mark_passed(|address| lease.is_legacy || lease.verified.contains(address));

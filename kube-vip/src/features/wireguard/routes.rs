@@ -22,11 +22,11 @@ const MASQUERADE_MARK: u32 = 0x4000;
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x6b);
 /// Plus the listen port, since tunnels may share a network. An administrator's route wins.
 const METRIC: u32 = 1 << 21;
-/// Go kube-vip and version 0.1.0 use this number plus the table's as a tunnel's mark.
+/// Go kube-vip uses this number plus the table's as a tunnel's mark.
 const LEGACY_MARK_BASE: u32 = 0x1_0000;
 
 /// If `rule` is the routing rule of a kube-vip tunnel, returns its routing table and its firewall mark. Such a rule has
-/// kube-vip's priority, and either its protocol number or the mark that older versions used.
+/// kube-vip's priority, and either its protocol number or the mark that Go kube-vip uses.
 fn tunnel_table_and_mark(rule: &RuleMessage) -> Option<(u32, u32)> {
     let mut table = 0;
     let mut mark = 0;
@@ -39,7 +39,7 @@ fn tunnel_table_and_mark(rule: &RuleMessage) -> Option<(u32, u32)> {
     }
 
     let has_our_protocol = rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL));
-    // Go kube-vip and version 0.1.0 add the table's number to a fixed base to get the mark.
+    // Go kube-vip adds the table's number to a fixed base to get the mark.
     let has_legacy_mark = mark.checked_sub(table) == Some(LEGACY_MARK_BASE);
     let has_our_priority = rule.attributes.contains(&RuleAttribute::Priority(PRIORITY));
     (has_our_priority && (has_our_protocol || has_legacy_mark)).then_some((table, mark))

@@ -1,5 +1,4 @@
-//! What follows the message in a `Serves` notice: the sender's VIPs, then a digest of its endpoints. Earlier releases
-//! send and read only the VIPs.
+//! What follows the message in a `Serves` notice: the sender's VIPs, then a digest of its endpoints.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -36,7 +35,7 @@ impl Payload {
     }
 
     /// Decodes what follows the header of a message between agents: the sender's VIPs, and then the digest of its
-    /// endpoints. Either may be missing; earlier releases send only the VIPs.
+    /// endpoints. Either may be missing.
     pub(super) fn decode(bytes: &[u8]) -> Self {
         let Some((served, rest)) = bytes.split_first_chunk() else { return Self::default() };
         Self {

@@ -32,8 +32,7 @@ pub(super) const GOODBYE_DELAY: Duration = rounds(2.0);
 /// Consecutive losses of full-size probes, while small ones succeed, that indicate a path MTU black hole (RFC 8899
 /// §5.1.2, `MAX_PROBES`).
 const MAX_FULL_SIZE_LOSSES: u32 = 3;
-/// How long a peer's notices stay valid; longer than a data plane without an agent counts as a peer. They must
-/// expire, because an older version that sends none may replace the agent.
+/// How long a peer's notices stay valid; longer than a data plane without an agent counts as a peer.
 const NOTICE_LIFETIME: Duration = rounds(40.0);
 /// Maximum number of outstanding probes. Replies to older ones are ignored.
 const MAX_OUTSTANDING: usize = 8;
@@ -69,7 +68,7 @@ pub(super) struct PeerState {
     own_challenge: Challenge,
     /// Something has happened since the last regular notice.
     must_send_notice: bool,
-    /// When the peer last sent a valid proof. After that, unproven notices only trigger a challenge.
+    /// When the peer last sent a valid proof.
     last_proof_at: Option<Instant>,
     /// The peer's latest challenge, to be echoed as proof; 0 if none.
     peer_challenge: u64,
@@ -380,7 +379,7 @@ impl PeerState {
         self.schedule_probe_with_notice(now);
         self.grace_until = now + INITIAL_TIMEOUT;
 
-        // Older releases ignore the test for stateful firewalls. Repeat it, since the peer may have been upgraded.
+        // The test for stateful firewalls slows down while the peer's programs are absent.
         if let Some(tcp) = &mut self.tcp_test {
             tcp.schedule_attempt(now);
         }
@@ -416,14 +415,12 @@ impl PeerState {
         proof: u64,
     ) -> bool {
         let has_changed = self.peer_vips.map(|(_, known)| known) != served;
-        let is_proven = self.verify_proof(now, proof);
-        // Reject a message without a valid proof if this peer is known to send proofs. Older versions never do.
-        if !is_proven && self.peer_sends_proofs(now) {
+        if !self.verify_proof(now, proof) {
             return has_changed;
         }
 
-        if is_proven && self.state == State::Left {
-            // The peer is still running, so the `Goodbye` that marked it as stopped was spoofed. Probe it at once.
+        if self.state == State::Left {
+            // The peer is back.
             self.next_probe_at = now;
         }
         if has_changed {
@@ -476,14 +473,6 @@ impl PeerState {
         is_valid
     }
 
-    /// Whether the peer has recently echoed our random challenge, which proves that its address is not spoofed. Older
-    /// versions never do.
-    fn peer_sends_proofs(&self, now: Instant) -> bool {
-        // In a large cluster, the peer's messages are rarer by the factor `slowdown`.
-        let proof_lifetime = NOTICE_LIFETIME * self.slowdown;
-        self.last_proof_at.is_some_and(|at| now - at < proof_lifetime)
-    }
-
     /// Makes the next probe due by `deadline`. A notice, the message with this host's current state, is sent along with
     /// it.
     pub(super) fn request_probe(&mut self, deadline: Instant) {
@@ -499,7 +488,8 @@ impl PeerState {
     pub(super) fn take_notice_request(&mut self, now: Instant) -> bool {
         let was_requested = std::mem::take(&mut self.must_send_notice);
         // A peer that answers and echoes our challenges needs a notice only when the challenge is due to be replaced.
-        let is_established = self.state == State::Answered && self.peer_sends_proofs(now);
+        let is_established = self.state == State::Answered
+            && self.last_proof_at.is_some_and(|at| now - at < NOTICE_LIFETIME * self.slowdown);
         was_requested || !is_established || now - self.own_challenge.since >= CHALLENGE_INTERVAL
     }
 
@@ -513,20 +503,13 @@ impl PeerState {
 
     /// Handles the `Goodbye` of a peer that is stopping. `proof` is its echo of our random challenge.
     ///
-    /// Returns whether the caller must challenge the peer, which is so if the proof is invalid. That applies even if
-    /// the `Goodbye` is accepted on trust: if it was forged, the peer's answer to the challenge shows that it still
-    /// runs.
+    /// Returns whether the caller must challenge the peer, which is so if the proof is invalid. Otherwise probing
+    /// pauses for [`GOODBYE_DELAY`].
     pub(super) fn handle_goodbye(&mut self, now: Instant, proof: u64) -> bool {
-        let is_proven = self.verify_proof(now, proof);
-        // Older versions never send a proof, so their notices are taken on trust.
-        if is_proven || !self.peer_sends_proofs(now) {
-            self.mark_as_left(now);
+        if !self.verify_proof(now, proof) {
+            return true;
         }
-        !is_proven
-    }
 
-    /// Marks a peer that has announced its shutdown as `Left`, and pauses its probes for [`GOODBYE_DELAY`].
-    fn mark_as_left(&mut self, now: Instant) {
         if self.state != State::Left {
             self.next_probe_at = now + GOODBYE_DELAY;
             self.silence_start = now;
@@ -536,10 +519,10 @@ impl PeerState {
         // The peer's eBPF programs answer until they are detached. Such answers must not bring it back into use.
         self.outstanding.clear();
 
-        // Forget our challenge, so that the peer's earlier messages cannot be replayed. Also forget its last proof (the
-        // echo of a challenge), because it may return as an older version that sends none.
+        // Forget our challenge, so that the peer's earlier messages cannot be replayed.
         self.own_challenge = Challenge::none(now);
         self.last_proof_at = None;
+        false
     }
 
     /// The peer's configuration digest while its data plane answers. Paths are verified only then.

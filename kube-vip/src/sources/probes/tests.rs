@@ -139,7 +139,8 @@ fn unsolicited_replies_are_ignored() {
     };
     assert_eq!((at, version, digest, age, narrow), (now, [1, 2, 3], 7, 3, false));
     // A replayed reply is ignored.
-    state.handle_goodbye(now, 0);
+    let proof = state.issue_challenge(now);
+    state.handle_goodbye(now, proof);
     state.record_answer(now, &answer_to(nonce));
     assert_eq!(state.status(), Probe::Left);
 }
@@ -166,7 +167,8 @@ fn a_peer_is_silent_after_three_unanswered_probes() {
 fn a_departed_peer_is_unused_until_it_answers_again() {
     let (mut state, now) = answered();
     let earlier = state.poll_probes(now, false)[0].nonce;
-    state.handle_goodbye(now, 0);
+    let proof = state.issue_challenge(now);
+    state.handle_goodbye(now, proof);
     assert_eq!(state.status(), Probe::Left);
     // A late reply from the departing peer's programs is ignored.
     state.record_answer(now, &answer_to(earlier));
@@ -232,13 +234,14 @@ fn a_peer_with_changed_vips_gets_an_immediate_update() {
         other => panic!("{other:?}"),
     };
     assert_eq!(known(&state), None);
-    state.handle_serves(now, served([10, 0, 0, 1]), 0);
+    let proof = state.issue_challenge(now);
+    state.handle_serves(now, served([10, 0, 0, 1]), proof);
     assert_eq!((known(&state), state.due()), (served([10, 0, 0, 1]), now));
     // An unchanged notice triggers no response, which would loop forever.
     state.poll_probes(now, false);
-    state.handle_serves(now, served([10, 0, 0, 1]), 0);
+    state.handle_serves(now, served([10, 0, 0, 1]), proof);
     assert!(state.due() > now);
-    // The VIPs expire, since the peer may have been downgraded to a version without notices.
+    // The VIPs expire without an agent that repeats them.
     while state.due() < now + Duration::from_secs(45) {
         let then = state.due();
         let nonce = state.poll_probes(then, false)[0].nonce;
@@ -285,14 +288,18 @@ fn forged_messages_are_ignored_after_authentication() {
 }
 
 #[test]
-fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
+fn a_new_peer_must_prove_its_goodbye_and_its_return() {
     let (mut state, now) = answered();
     assert!(state.handle_goodbye(now, 0));
-    assert_eq!(state.status(), Probe::Left);
+    assert!(matches!(state.status(), Probe::Answered(_)));
+
+    let proof = state.issue_challenge(now);
+    assert!(!state.handle_goodbye(now, proof));
     let again = now + GOODBYE_DELAY / 2;
-    state.handle_goodbye(again, 0);
+    let proof = state.issue_challenge(again);
+    state.handle_goodbye(again, proof);
     assert_eq!(state.due(), now + GOODBYE_DELAY, "not put off");
-    // A proven notice overrides the spoofed `Goodbye`.
+
     let challenge = state.issue_challenge(again);
     state.handle_serves(again, None, challenge);
     assert_eq!(state.due(), again);

@@ -42,7 +42,7 @@ impl Cleaned {
     }
 }
 
-/// Lists the instances that have left eBPF objects or files behind on this host, including those of older versions.
+/// Lists the instances that have left eBPF objects or files behind on this host.
 pub(crate) fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let mut names = dataplane::left_instances().context("failed to list pinned eBPF objects")?;
     names.extend(status::left_instances(run_dir).context("failed to list sockets and locks")?);

@@ -3,7 +3,6 @@
 use anyhow::Result;
 use kube_vip_kubernetes::inspect::{Query, items, text};
 use kube_vip_kubernetes::survey::scope;
-use kube_vip_kubernetes::uninstall::leftover_cleanup_warning;
 use serde_json::Value;
 
 use super::report::{Object, ObjectAction, Report};
@@ -124,10 +123,6 @@ fn foreign_object(document: &Value, existing: &Value, is_upgrade: bool) -> Optio
     if document["kind"] == "DaemonSet" && !is_upgrade {
         let message = format!("{object} runs another program, and would be replaced");
         return Some(conflict(&object, message, RENAME_REMEDY));
-    }
-
-    if let Some(message) = leftover_cleanup_warning(existing) {
-        return Some(conflict(&object, message, "run that command first"));
     }
 
     lost_keys(&object, document, existing, is_upgrade)

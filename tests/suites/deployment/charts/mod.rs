@@ -105,12 +105,24 @@ fn expect_holder(server: &ApiServer, lease: &str, agent: &Agent) -> Result<()> {
 
 #[test]
 fn the_chart_accepts_our_values_and_those_of_go_kube_vip() -> Result<()> {
+    install_and_upgrade("v4.", |_| Ok(()))
+}
+
+#[test]
+fn the_chart_works_with_helm_3() -> Result<()> {
+    install_and_upgrade("v3.", Reader::use_helm_3)
+}
+
+fn install_and_upgrade(version: &str, choose_helm: fn(&Reader) -> Result<()>) -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let server = ApiServer::start(node)?;
     server.register(node, true)?;
     let admin = Admin::new(&server, node)?;
     let reader = Reader::administrator(node, &server)?;
+    choose_helm(&reader)?;
+    ensure!(reader.types("helm version --short")?.starts_with(version));
+
     for (at, values) in
         ["", ALL_VALUES, GO_SERVICE_VALUES, GO_CONTROL_PLANE_VALUES].iter().enumerate()
     {

@@ -14,7 +14,7 @@ use crate::view::Link;
 
 impl Driver {
     /// Pauses the flow cache permanently, so that the programs record new flows in the ordinary flow tables. Call this
-    /// before exiting: the next agent may be an older version of kube-vip, which does not know the cache.
+    /// before exiting.
     pub(crate) fn stop_caching(&self) {
         if let Some(kernel) = &self.kernel
             && let Err(error) = kernel.object.maps.flow_tables.cache.stop()

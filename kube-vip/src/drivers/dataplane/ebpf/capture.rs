@@ -120,7 +120,7 @@ impl Capture {
 
         let control =
             CaptureControl { until: boot_time() + LIFETIME_NS, pattern: self.pattern, pad: 0 };
-        self.control.set(0, control, 0).context("failed to switch capturing on")
+        self.control.set(0, &control, 0).context("failed to switch capturing on")
     }
 
     /// Waits for the next packet of this capture.
@@ -155,6 +155,6 @@ impl Capture {
 impl Drop for Capture {
     fn drop(&mut self) {
         // On failure, the capture expires.
-        let _ = self.control.set(0, CaptureControl::default(), 0);
+        let _ = self.control.set(0, &CaptureControl::default(), 0);
     }
 }

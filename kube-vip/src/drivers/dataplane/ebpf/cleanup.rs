@@ -80,7 +80,7 @@ fn end_leases(pin: &Path) -> Result<(), MapError> {
     let mut leases: Array<_, Lease> = Map::Array(MapData::from_pin(pin)?).try_into()?;
     for index in 0..leases.len() {
         if leases.get(&index, 0)?.until != 0 {
-            leases.set(index, Lease::default(), 0)?;
+            leases.set(index, &Lease::default(), 0)?;
         }
     }
     Ok(())

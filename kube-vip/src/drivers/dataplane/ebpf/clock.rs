@@ -25,7 +25,7 @@ impl ClockWriter {
     pub fn set(&mut self) -> Result<bool, MapError> {
         let Some(clock) = &mut self.clock else { return Ok(false) };
         let seconds = seconds();
-        clock.set(0, Clock { seconds }, 0)?;
+        clock.set(0, &Clock { seconds }, 0)?;
 
         let last = self.last.replace(seconds);
         Ok(last.is_some_and(|last| seconds.saturating_sub(last) >= AGENT_TIMEOUT_SECONDS))

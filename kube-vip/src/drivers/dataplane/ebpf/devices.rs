@@ -107,7 +107,7 @@ impl Devices {
 
     pub(crate) fn write(&self, maps: &mut Maps) -> Result<(), SyncError> {
         maps.mirror
-            .set(0, self.mirror, 0)
+            .set(0, &self.mirror, 0)
             .map_err(|source| SyncError::Map { map: "MIRROR", source })?;
         replace(&mut maps.uplinks, "UPLINKS", &self.uplinks)?;
         replace(&mut maps.vip_macs, "VIP_MACS", &self.vip_macs)?;

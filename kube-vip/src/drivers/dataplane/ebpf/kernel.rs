@@ -132,7 +132,7 @@ impl Kernel {
             } else {
                 settings.flags &= !VACATED;
             }
-            map.set(0, settings, 0)
+            map.set(0, &settings, 0)
         });
 
         if let Err(error) = written {

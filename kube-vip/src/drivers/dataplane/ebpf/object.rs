@@ -297,8 +297,16 @@ const NO_BTF: &str = "btf_vmlinux is malformed";
 fn set_map_pin_paths(loader: &mut EbpfLoader<'_>, directory: &Path) {
     loader.map_pin_path(capture::SECTION, directory.join(capture::PIN));
     for name in maps::names() {
-        loader.map_pin_path(name, directory.join(name));
+        share_map(loader, name, directory.join(name));
     }
+}
+
+/// Makes the loader pin a map at `pin`, or reopen the one that is there. aya refuses that unless it expects its size.
+pub(super) fn share_map(loader: &mut EbpfLoader<'_>, name: &'static str, pin: PathBuf) {
+    if let Ok(pinned) = sys::RawMap::open_pinned(&pin, name) {
+        loader.map_max_entries(name, pinned.info.max_entries);
+    }
+    loader.map_pin_path(name, pin);
 }
 
 /// Loads the ingress program for `hook` and the egress program into the kernel. Installing the flow tables mostly waits
@@ -478,7 +486,7 @@ fn embedded_elf() -> Result<Vec<u8>, LoadError> {
 
 /// Creates an eBPF loader that sizes the maps for `limits`, and tells the programs which optional features to use.
 fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
-    let mut loader = sys::loader();
+    let mut loader = EbpfLoader::new();
     trace::configure(&mut loader);
     for (name, size) in maps::configured_sizes(limits) {
         loader.map_max_entries(name, size);

@@ -32,8 +32,7 @@ pub(crate) const XDP_HOOKS: [&str; 2] = [XDP_NATIVE, XDP_GENERIC];
 pub(crate) const XDP_NATIVE: &str = "xdp-native";
 pub(crate) const XDP_GENERIC: &str = "xdp-generic";
 
-/// The pin names of TCX links. A version without TC ingress deletes unknown directories when it takes over, so a
-/// downgrade does not leave that program attached.
+/// The pin names of TCX links.
 pub(crate) const TCX_INGRESS: &str = "ingress/tcx";
 pub(crate) const TCX_EGRESS: &str = "egress-tcx";
 const INGRESS_DIRECTORY: &str = "ingress";
@@ -325,10 +324,10 @@ impl Pins {
         std::fs::remove_dir(self.map_directory.join(LIVE_MARKER))
     }
 
-    /// Whether each pinned map has the type and size that this build needs; aya reuses pinned maps without checking.
+    /// Whether each pinned map has the type and size that this build needs.
     /// `expected_info` returns those properties, given a map's name and the `max_entries` of the pinned map.
     pub(crate) fn maps_match(&self, expected_info: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
-        // Earlier releases lack these maps. They may be missing, because loading creates them.
+        // Pins of format 1 may lack these maps, which loading creates.
         let optional_maps = [
             handshakes::NAME,
             handshakes::WITHHELD,

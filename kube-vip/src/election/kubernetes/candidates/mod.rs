@@ -324,7 +324,7 @@ impl Candidates {
             if is_main_or_shard {
                 tokio::spawn(candidate.stop());
             } else {
-                // A released Lease would go to any Go kube-vip or older agent that still sees the Service, and that
+                // A released Lease would go to any Go kube-vip that still sees the Service, and that
                 // agent would answer for the address at once.
                 candidate.stop_without_release();
             }

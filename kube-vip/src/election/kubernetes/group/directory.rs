@@ -41,27 +41,6 @@ pub(super) struct Agent {
     last_message: Option<LastMessage>,
 }
 
-impl Agent {
-    /// Remembers the agent's MAC addresses, which it lists in its verified messages. `source` is the Ethernet source of
-    /// the frame, if the message came in one.
-    fn learn_macs(&mut self, envelope: &Envelope<'_>, source: Option<Mac>) {
-        let macs = if let Some(listed) = envelope.macs() {
-            listed
-        } else if let Some(source) = source
-            && self.last_message.is_some()
-        {
-            // Older versions list none, so the frame's source is used instead. A neighbour could replay a message from
-            // its own MAC address. The caller rejects replays by sequence number, but only once it has seen a message.
-            vec![source]
-        } else {
-            return;
-        };
-
-        let room = MAX_MACS.saturating_sub(self.macs.len());
-        self.macs.extend(macs.into_iter().take(room));
-    }
-}
-
 struct LastMessage {
     sequence: u64,
     signature: [u8; 64],
@@ -209,7 +188,7 @@ impl Directory {
         if let Some(node) = &self.node_without_key {
             let name = self.annotation_name();
             return Some(format!(
-                "the agent on {node} is an older release or has vip_strictlease; if none runs there, remove the \
+                "the agent on {node} has vip_strictlease; if none runs there, remove the \
                  Node's annotation {name}"
             ));
         }
@@ -223,12 +202,11 @@ impl Directory {
     }
 
     /// Verifies a received message against the known agents' keys, rejects replays, and returns the sender's name with
-    /// the message. `source` is the Ethernet source, if it came in a frame.
+    /// the message.
     pub(super) fn authenticate(
         &mut self,
         now: Duration,
         bytes: &[u8],
-        source: Option<Mac>,
     ) -> Result<(&str, Message), Rejection> {
         let envelope = Envelope::parse(bytes).ok_or(Rejection::Irrelevant)?;
         let sender = self.agents.iter_mut().find(|(_, agent)| agent.key == *envelope.key);
@@ -251,7 +229,8 @@ impl Directory {
         }
 
         let message = envelope.verify().ok_or(Rejection::Forged)?;
-        agent.learn_macs(&envelope, source);
+        let room = MAX_MACS.saturating_sub(agent.macs.len());
+        agent.macs.extend(envelope.macs().into_iter().take(room));
         agent.last_message = Some(LastMessage {
             sequence: envelope.sequence,
             signature: *envelope.signature,
@@ -270,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_neighbour_that_repeats_a_message_is_not_taken_for_the_agent() {
+    fn an_agent_is_known_by_the_mac_addresses_that_it_lists() {
         let own = BTreeSet::from([Mac([2; 6])]);
         let mut signer = Signer::new(&[1; 32]).unwrap();
         let mut directory = Directory::new("n1".into(), String::new(), false);
@@ -282,7 +261,7 @@ mod tests {
 
         let [first, second] = [(); 2].map(|()| signer.encode(&Message::default(), &own).remove(0));
         for bytes in [&first, &first, &second] {
-            directory.authenticate(Duration::ZERO, bytes, Some(Mac([4; 6]))).unwrap();
+            directory.authenticate(Duration::ZERO, bytes).unwrap();
         }
         assert_eq!(directory.agents["n2"].macs, own);
     }
@@ -299,7 +278,7 @@ mod tests {
             [(); 3].map(|()| listed.encode(&message, &BTreeSet::new()).remove(0));
         forged[50] ^= 1;
         let mut claims = |seconds, bytes: &[u8]| {
-            let result = directory.authenticate(Duration::from_secs(seconds), bytes, None);
+            let result = directory.authenticate(Duration::from_secs(seconds), bytes);
             result.map(|(node, message)| (node.to_owned(), message.claims.len()))
         };
         assert_eq!(

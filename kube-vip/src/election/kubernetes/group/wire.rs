@@ -25,7 +25,7 @@ pub(super) const ETHERTYPE: u16 = 0x88b5;
 
 const PREFIX: [u8; 5] = *b"kvlc\x01";
 const FLAG_HAS_API: u8 = 1;
-/// A flag that earlier releases do not set.
+/// Always set. Without it, version 0.3 ignores the list.
 const FLAG_LISTS_MACS: u8 = 2;
 const MAC_KIND: u8 = 128;
 const HEADER_LEN: usize = 48;
@@ -156,21 +156,16 @@ impl<'a> Envelope<'a> {
         Some(Message::new(has_api, claims))
     }
 
-    /// The MAC addresses that the sender lists; `None` if it is an older version that lists none. Trust them only after
-    /// [`Self::verify`] has succeeded.
-    pub(super) fn macs(&self) -> Option<Vec<Mac>> {
-        if self.flags & FLAG_LISTS_MACS == 0 {
-            return None;
-        }
-
+    /// The MAC addresses that the sender lists. Trust them only after [`Self::verify`] has succeeded.
+    pub(super) fn macs(&self) -> Vec<Mac> {
         let mut macs = Vec::new();
         for entry in self.entries() {
             // An entry's last byte is its kind. One for a MAC address starts with that address.
             if entry.last() == Some(&MAC_KIND) {
-                macs.push(Mac(*entry.first_chunk()?));
+                macs.extend(entry.first_chunk().copied().map(Mac));
             }
         }
-        Some(macs)
+        macs
     }
 
     fn entries(&self) -> &[[u8; ENTRY_LEN]] {

@@ -26,8 +26,6 @@ pub(super) struct Departure {
 impl Departure {
     /// Records a peer's reply to our `Goodbye`, and ignores any other notice. This host delays its shutdown for the
     /// `forwarding_peers`. The reply either removes the peer from those, or renews its entry if it has one.
-    ///
-    /// Older versions of kube-vip never set the flag `STILL_FORWARDS`, so any reply removes them.
     pub(super) fn record_reply(&mut self, from: IpAddr, notice: Notice, now: Instant) {
         // Our `Goodbye` carries a random challenge, which a reply echoes in `proof`.
         let is_reply_to_goodbye = notice.proof == self.challenge;

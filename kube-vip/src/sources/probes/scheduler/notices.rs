@@ -2,7 +2,7 @@
 //! describes the sender's VIPs and endpoints.
 //!
 //! Source addresses can be spoofed, so `Serves` carries a challenge that the receiver echoes as proof. A notice
-//! without proof only triggers a new challenge, unless the peer is an older agent that never sends proofs.
+//! without proof only triggers a new challenge.
 
 use std::net::IpAddr;
 

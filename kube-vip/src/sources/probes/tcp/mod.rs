@@ -20,11 +20,11 @@ use crate::view::PathState;
 
 /// Firewalls change, and VMs migrate.
 const INTERVAL: Duration = rounds(5.0);
-/// After an attempt without any answer. Earlier releases never give one.
+/// After an attempt without any answer.
 const UNANSWERED_INTERVAL: Duration = rounds(10.0);
 /// Inconclusive attempts in a row that are repeated at once, before that interval applies.
 const MAX_QUICK_RETRIES: u32 = 2;
-/// The peer has just answered another probe, so a longer wait only delays the use of earlier releases.
+/// The peer has just answered another probe, so a longer wait only delays its use.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(100);
 /// The wait for an answer once the use of the peer no longer depends on it.
 const USUAL_TIMEOUT: Duration = ROUND;

@@ -30,7 +30,7 @@ const FIRST_LOSSES: u32 = 5;
 const TUNNEL_LOSSES: u32 = 2 * MAX_LOSSES;
 /// So does a further link, because the peer's agent has to attach its programs there first.
 const NEW_LINK_LOSSES: u32 = 4 * MAX_LOSSES;
-/// A restarted peer sends no report until it has results again, a downgraded one never.
+/// A restarted peer sends no report until it has results again.
 const REPORT_LIFETIME: Duration = rounds(10.0);
 
 /// How many consecutive losses block a path.
@@ -440,16 +440,10 @@ impl Verifier {
             return Paths { report, ..Paths::default() };
         }
 
-        let direct = self.direct.state();
-        // A peer that answers no path probe and sends no report may run an older version. Such a version refuses
-        // tunnels from hosts on its own link, so a tunnel cannot replace a blocked direct path.
-        let may_be_older_version = !self.is_peer_answering && report.is_none();
-        let refuses_tunnel = direct == PathState::Blocked && may_be_older_version;
-        let tunnel = if refuses_tunnel { PathState::Blocked } else { self.tunnel.state() };
         Paths {
-            direct,
+            direct: self.direct.state(),
             other_links: self.other_links.state(),
-            tunnel,
+            tunnel: self.tunnel.state(),
             // The path of the backends' replies, which have a VIP as their source address.
             from_vip: self.from_vip.state(),
             report,

@@ -147,7 +147,7 @@ fn replies_need_every_configured_vip_and_one_of_a_service() {
 }
 
 #[test]
-fn a_report_survives_a_restart_but_not_a_downgrade() {
+fn a_report_survives_a_restart_and_then_expires() {
     let mut net = Simulation::new();
     let report = Some(PathReport { needs_tunnel: true, replies_blocked: false });
     net.verifier.record_peer_report(net.now, report);
@@ -156,7 +156,7 @@ fn a_report_survives_a_restart_but_not_a_downgrade() {
     assert_eq!(net.run(REPORT_LIFETIME.as_secs(), |_| false), [Blocked, Open]);
     assert_eq!(net.verifier.paths().report, report);
     net.verifier.record_peer_report(net.now, None);
-    assert_eq!(net.run(1, |_| false), [Blocked, Blocked]);
+    assert_eq!(net.verifier.paths().report, None);
 }
 
 #[test]

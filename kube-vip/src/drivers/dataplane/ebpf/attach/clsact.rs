@@ -3,7 +3,7 @@
 //! A filter has no link to pin, so an instance finds its own by their handle.
 
 use aya::programs::links::Link as _;
-use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttachOptions};
+use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttach, TcAttachType};
 use aya::programs::{ProgramError, SchedClassifier};
 use nix::net::if_::if_nametoindex;
 
@@ -18,7 +18,7 @@ const FIRST: u16 = 1;
 
 /// The filters in one direction of an interface, in the order in which they run.
 pub(crate) struct Filters {
-    interface: String,
+    ifindex: u32,
     direction: Direction,
     /// The instance's handle. Its complement is used too, so that two filters fit into one priority.
     tag: u32,
@@ -33,11 +33,11 @@ impl Filters {
         direction: Direction,
         tag: u32,
     ) -> Result<Self, ProgramError> {
-        let all = match if_nametoindex(interface) {
-            Ok(ifindex) => tc_filters::list(ifindex, direction == Direction::Ingress)?,
-            Err(_) => Vec::new(),
+        let Ok(ifindex) = if_nametoindex(interface) else {
+            return Ok(Self { ifindex: 0, direction, tag, all: Vec::new() });
         };
-        Ok(Self { interface: interface.to_owned(), direction, tag, all })
+        let all = tc_filters::list(ifindex, direction == Direction::Ingress)?;
+        Ok(Self { ifindex, direction, tag, all })
     }
 
     /// The filters of this kube-vip instance. Their handle is the instance's tag, or the tag's complement: while a
@@ -112,17 +112,17 @@ impl Filters {
         priority: u16,
         handle: u32,
     ) -> Result<SchedClassifierLink, ProgramError> {
-        let options =
-            TcAttachOptions::Netlink(NlOptions { priority, handle: handle.into(), classid: None });
-        let id = program.attach_with_options(&self.interface, self.direction.into(), options)?;
+        let parent = TcAttachType::from(self.direction).into();
+        let options = NlOptions { priority, handle: handle.into(), classid: None };
+        let id = program.attach(self.ifindex, TcAttach::Netlink { parent, options })?;
         program.take_link(id)
     }
 
     /// Wraps an existing filter in an aya link, through which it can be replaced or detached.
     fn link(&self, filter: &Filter) -> Result<SchedClassifierLink, ProgramError> {
         let link = SchedClassifierLink::attached(
-            &self.interface,
-            self.direction.into(),
+            self.ifindex,
+            TcAttachType::from(self.direction).into(),
             filter.priority,
             filter.handle.into(),
             None,

@@ -1,12 +1,13 @@
 //! Attaches a TC program ahead of those of other products, which may end the chain with `TC_ACT_OK`.
 
+use std::ffi::CString;
 use std::fs;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use aya::programs::links::FdLink;
-use aya::programs::tc::{SchedClassifierLink, TcAttachOptions, qdisc_add_clsact};
+use aya::programs::tc::{SchedClassifierLink, TcAttach, qdisc_add_clsact};
 use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
 
 use super::clsact::Filters;
@@ -108,7 +109,7 @@ impl TcLink {
             bail!(ingress_qdisc_error(target.name));
         }
 
-        let added_qdisc = qdisc_add_clsact(target.name).is_ok();
+        let added_qdisc = qdisc_add_clsact(target.ifindex).is_ok();
         // Filters and qdiscs cannot be pinned, so markers in the pin directory tell a later agent what to clean up.
         if let Some(pins) = target.pins {
             pins.record_filter(target.ifindex);
@@ -241,8 +242,8 @@ pub(crate) fn attach_first(
     interface: &str,
     direction: Direction,
 ) -> Result<FdLink> {
-    let first = TcAttachOptions::TcxOrder(LinkOrder::first());
-    let id = program.attach_with_options(interface, direction.into(), first)?;
+    let first = TcAttach::Tcx { attach_type: direction.into(), order: LinkOrder::first() };
+    let id = program.attach(&CString::new(interface)?, first)?;
     Ok(program.take_link(id)?.try_into()?)
 }
 

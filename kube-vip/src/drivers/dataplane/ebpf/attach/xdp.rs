@@ -46,7 +46,7 @@ impl XdpLink {
         }
 
         let flags = if mode == Ingress::Native { XdpMode::Driver } else { XdpMode::Skb };
-        let link_id = match program.attach_to_if_index(target.ifindex, flags) {
+        let link_id = match program.attach(target.ifindex, flags) {
             Err(error) if is_occupied(&error) => return Self::chain_behind_occupant(position),
             result => result.context(pin_name(mode))?,
         };

@@ -20,7 +20,7 @@ pub(crate) use self::live::{FlowRecord, Live, TableLookup};
 use super::object::{self, LoadError};
 use super::pins::{Pins, has_other_object};
 use super::records::Flow;
-use super::sys::{self, RawMap, SysError};
+use super::sys::{RawMap, SysError};
 use super::xdp_chain::PROGRAM;
 use super::{counters, maps};
 
@@ -211,7 +211,7 @@ impl DryRun {
 /// Loads a copy of the XDP program. It uses the running agent's [`SHARED_MAPS`], which are pinned in `directory`, and
 /// gets private maps for the rest.
 fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
-    let mut loader = sys::loader();
+    let mut loader = aya::EbpfLoader::new();
     // A tail call would pass unrelated packets to the next instance's live program.
     object::set_flag(&mut loader, "HAS_TAIL_CALLS", false);
 
@@ -221,7 +221,7 @@ fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
         if !path.exists() {
             return Err(DryRunError::NotPinned(directory.to_owned()));
         }
-        loader.map_pin_path(name, path);
+        object::share_map(&mut loader, name, path);
     }
 
     // The private counters use the same ids as the live ones, and so need the same size.

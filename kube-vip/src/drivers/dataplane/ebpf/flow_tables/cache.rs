@@ -73,7 +73,7 @@ impl FlowCache {
     }
 
     /// Pauses the flow cache permanently, so that the programs record all new handshakes in the ordinary flow tables.
-    /// The next agent may be an older version, whose programs do not look in the cache.
+    /// Without an agent, nothing would pause it before the table is full.
     pub(crate) fn stop(&self) -> Result<(), SysError> {
         *self.is_agent_exiting.lock() = true;
         self.pause()

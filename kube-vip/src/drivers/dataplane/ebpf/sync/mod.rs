@@ -228,7 +228,7 @@ fn map_error(map: &'static str) -> impl FnOnce(MapError) -> SyncError {
 }
 
 fn write_settings(maps: &mut Maps, settings: Settings) -> Result<(), SyncError> {
-    maps.settings.set(SETTINGS_INDEX, settings, 0).map_err(map_error("SETTINGS"))
+    maps.settings.set(SETTINGS_INDEX, &settings, 0).map_err(map_error("SETTINGS"))
 }
 
 fn flag_if(flag: u32, condition: bool) -> u32 {

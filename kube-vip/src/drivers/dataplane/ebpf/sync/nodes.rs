@@ -159,7 +159,7 @@ impl MapSync {
                 continue;
             }
 
-            let result = maps.peer_ips.insert(Address::from(address), peer, 0);
+            let result = maps.peer_ips.insert(&Address::from(address), &peer, 0);
             if self.note_insertion("PEER_IPS", result)? {
                 self.peer_ips.insert(address, peer.node);
             }
@@ -176,7 +176,7 @@ impl MapSync {
                 continue;
             }
 
-            let result = maps.peers.insert(PeerKey::new(mac.octets), Peer { node: id }, 0);
+            let result = maps.peers.insert(&PeerKey::new(mac.octets), &Peer { node: id }, 0);
             let had_room = self.note_insertion("PEERS", result)?;
             if had_room {
                 self.peers.insert(mac, id);
@@ -239,7 +239,7 @@ impl MapSync {
     /// Writes an entry of the eBPF map `NODES`, unless it already has this value.
     fn write_node(&mut self, maps: &mut Maps, id: u32, value: Node) -> Result<(), SyncError> {
         if self.node_values.get(&id) != Some(&value) {
-            maps.nodes.set(id, value, 0).map_err(map_error("NODES"))?;
+            maps.nodes.set(id, &value, 0).map_err(map_error("NODES"))?;
             self.node_values.insert(id, value);
         }
         Ok(())
@@ -384,7 +384,7 @@ impl MapSync {
         let unused: Vec<_> = names.filter(|name| !needs_node_id(desired, name)).cloned().collect();
         for name in unused {
             if let Some(id) = self.node_ids.release(&name) {
-                maps.nodes.set(id, Node::default(), 0).map_err(map_error("NODES"))?;
+                maps.nodes.set(id, &Node::default(), 0).map_err(map_error("NODES"))?;
                 self.node_values.remove(&id);
             }
         }

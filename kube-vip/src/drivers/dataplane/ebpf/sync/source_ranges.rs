@@ -36,7 +36,7 @@ impl MapSync {
 
         let missing: Vec<TrieKey> = wanted.difference(&self.source_ranges).copied().collect();
         for range in missing {
-            let result = maps.source_ranges.insert(&to_aya_key(range), UNUSED_VALUE, 0);
+            let result = maps.source_ranges.insert(&to_aya_key(range), &UNUSED_VALUE, 0);
             result.map_err(map_error(MAP_NAME))?;
             self.source_ranges.insert(range);
         }

@@ -38,7 +38,7 @@ impl RawMap {
         if info.kind == PER_CPU_HASH {
             let cpus =
                 aya::util::nr_cpus().map_err(|(call, source)| SysError { call, what, source })?;
-            value_size = value_size.next_multiple_of(8) * cpus;
+            value_size = value_size.next_multiple_of(8) * cpus.get() as usize;
         }
         Ok(Self { map, what, info, value_size })
     }

@@ -2,7 +2,6 @@
 
 mod bytes;
 mod elements;
-mod loader;
 mod probe;
 
 use std::ffi::{CString, c_long};
@@ -21,7 +20,6 @@ pub(crate) use self::bytes::RawMap;
 pub(crate) use self::elements::{
     insert, lookup, read_batches, remove, remove_batch, replace, update, update_batch,
 };
-pub(crate) use self::loader::loader;
 pub(crate) use self::probe::{load_btf, load_program};
 
 /// `enum bpf_cmd` (include/uapi/linux/bpf.h). The values must be `c_long`: on 32-bit targets a wider type would shift

@@ -66,7 +66,6 @@ const LAYOUT: &str = "LAYOUT";
 /// Why a data plane cannot be taken over.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
-    /// The old version predates layout descriptions.
     #[error("the previous agent pinned no map layout")]
     Unknown,
     /// The kernel has no BTF for the map.
@@ -409,7 +408,7 @@ fn set_migrating(object: &mut Object, is_migrating: bool) -> Result<(), LoadErro
     } else {
         settings.flags &= !MIGRATING_FLOWS;
     }
-    map.set(0, settings, 0).map_err(error)
+    map.set(0, &settings, 0).map_err(error)
 }
 
 /// Loads the cgroup socket programs into the kernel if previous agents have left theirs attached, so that the verifier

@@ -253,17 +253,15 @@ impl Runner {
     }
 
     async fn receive_agent_frame(&mut self, interface: u32, frame: &[u8]) {
-        if let Some((source, payload)) = frames::split(frame) {
-            self.receive_message(payload, Some((interface, source))).await;
+        if let Some((_, payload)) = frames::split(frame) {
+            self.receive_message(payload, Some(interface)).await;
         }
     }
 
-    /// Handles a message from another agent. `link` is the interface and Ethernet source of its frame, or `None` if it
-    /// came by UDP.
-    async fn receive_message(&mut self, bytes: &[u8], link: Option<(u32, Mac)>) {
-        let (interface, source) = link.unzip();
+    /// Handles a message from another agent, which came in a frame on `interface`, or else by UDP.
+    async fn receive_message(&mut self, bytes: &[u8], interface: Option<u32>) {
         let relayed = bytes.strip_prefix(gateway::MARKER);
-        match self.deliver_message(relayed.unwrap_or(bytes), interface, source) {
+        match self.deliver_message(relayed.unwrap_or(bytes), interface) {
             // Such a message does not show that packets can be forwarded to its sender.
             Ok(node) if relayed.is_some() => self.gateway.hear_relayed(now(), node),
             Ok(node) => {
@@ -277,15 +275,10 @@ impl Runner {
     }
 
     /// Passes an authentic message to the group, and returns its sender's name.
-    fn deliver_message(
-        &self,
-        bytes: &[u8],
-        interface: Option<u32>,
-        source: Option<Mac>,
-    ) -> Result<String, Rejection> {
+    fn deliver_message(&self, bytes: &[u8], interface: Option<u32>) -> Result<String, Rejection> {
         let now = now();
         let mut directory = self.shared.directory.lock();
-        let (node, message) = directory.authenticate(now, bytes, source)?;
+        let (node, message) = directory.authenticate(now, bytes)?;
         self.shared.group.with(|group| group.receive(now, node, interface, &message));
         Ok(node.to_owned())
     }

@@ -14,8 +14,7 @@ use crate::drivers::dataplane::ebpf::sync::{MapSync, SyncError};
 use crate::drivers::dataplane::ebpf::sys::{self, Length};
 use crate::drivers::dataplane::ebpf::tables::{Table, TableSpec};
 
-/// Lower frontend ids keep a map of their own. That costs at most 4 MiB, and their connections survive a downgrade to
-/// a version without the pool.
+/// Lower frontend ids keep a map of their own, which costs at most 4 MiB.
 const FIRST_POOLED_ID: u32 = 256;
 
 /// A table that is not installed yet.
