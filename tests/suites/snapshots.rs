@@ -109,21 +109,25 @@ fn a_node_keeps_its_json_metrics_and_files() -> Result<()> {
     )?;
 
     cluster.explain(|cluster: &mut Services| {
-        cluster.run_pod("n1", "web")?;
+        for node in cluster.node_names() {
+            cluster.run_pod(&node, "web")?;
+        }
         cluster.serve("web", "web", "")?;
+        cluster.serve("refused", "web", "annotations: {kube-vip.io/loadbalancerIPs: 192.0.2.7}")?;
         cluster.expect_ingress("web", &["10.77.0.110"])?;
         let address = "10.77.0.110".parse()?;
         cluster.expect_all_pods(address)?;
 
         let owner = cluster.lab.owner_of(address)?;
-        let agent =
-            cluster.agents.iter().find(|agent| agent.host().name() == owner).context("no owner")?;
         expect_fields("node.txt", |fields| {
-            for command in ["status", "doctor", "check --services --arp"] {
-                fields.add_output(agent, command)?;
+            // Some fields exist only on the owner, the allocator or the Pod's node.
+            for agent in &cluster.agents {
+                for command in ["status", "doctor", "check --services --arp"] {
+                    fields.add_output(agent, command)?;
+                }
+                fields.add_metrics(agent.host())?;
+                fields.add_files(agent.host(), &["/run/kube-vip"])?;
             }
-            fields.add_metrics(agent.host())?;
-            fields.add_files(agent.host(), &["/run/kube-vip"])?;
 
             let leases =
                 cluster.admin.get("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases")?;
