@@ -214,9 +214,12 @@ impl Fields {
             }
             Value::Object(entries) => {
                 for (key, value) in entries {
-                    // Such keys are data: addresses, hashes and the lab's names.
+                    // Such keys are data: counters that happen to be set, addresses, hashes and the lab's names.
                     let digits = key.chars().filter(char::is_ascii_digit).count();
-                    let is_data = digits > 2 || key.contains("::") || key.len() == 2 && digits == 1;
+                    let is_data = path.ends_with(".counters")
+                        || digits > 2
+                        || key.contains("::")
+                        || key.len() == 2 && digits == 1;
                     self.add(&format!("{path}.{}", if is_data { "*" } else { key }), value);
                 }
                 return;

@@ -161,13 +161,13 @@ impl Scope {
         match self {
             Self::Chosen => {}
             Self::Default => {
-                note("cargo xtask test --extended runs further tests, and the linters")
+                note("cargo xtask test --extended runs further tests, and the linters");
             }
             Self::Extended => {
-                note(&format!("cargo xtask test --long adds those in {}", lists::LONG))
+                note(&format!("cargo xtask test --long adds those in {}", lists::LONG));
             }
             Self::All => {
-                note("more tests with real clusters run on request: cargo xtask test cluster::")
+                note("more tests with real clusters run on request: cargo xtask test cluster::");
             }
         }
     }
